@@ -87,7 +87,8 @@ impl Client {
     /// documentation](crate#guarantees) for retries.
     ///
     /// # Errors
-    /// An [`AcquireError`], at most 0.5 s after the wait ends, or within 5 s if the wait is zero.
+    /// An [`AcquireError`], at most 0.5 s after the wait ends, or within 5 s if the wait is zero,
+    /// unless the client is behind.
     pub async fn acquire(
         &self,
         key: impl Into<Key>,
@@ -100,7 +101,8 @@ impl Client {
 
     /// Like [`acquire`](Client::acquire), and calls `on_queued` when the acquire joins the wait
     /// queue or rejoins it after a resume, and then at most once a second as its position changes. A
-    /// call is skipped if a newer position or the result has arrived already.
+    /// call is skipped if a newer position or the result has arrived already. Waiters take turns, and
+    /// their callbacks together get at most half of one thread's time.
     ///
     /// # Errors
     /// As for [`acquire`](Client::acquire).

@@ -68,6 +68,10 @@ pub const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time allowed for a reply after the wait, so that a delayed TimedOut is not reported as
 /// Indeterminate.
 pub const REPLY_GRACE: Duration = Duration::from_millis(250);
+/// A deadline is postponed in steps of this length while the client is behind with reading.
+pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
+/// The most such steps for one call.
+pub const CATCH_UPS_MAX: u16 = 600;
 /// For how long an acquire with wait 0 may be sent or resumed.
 pub const TRY_SEND_WINDOW: Duration = Duration::from_millis(4_500);
 

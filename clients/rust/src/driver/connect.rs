@@ -13,9 +13,10 @@ use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, TLS_PROBE, UNRECOGNIZED_NAME, client_auth,
 };
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 use crate::config::Settings;
 use crate::error::{Fault, LinkError};
@@ -32,9 +33,28 @@ pub(crate) type Stream = Box<dyn Duplex>;
 /// An authenticated connection and the server's slot.
 pub(crate) type Connected = Result<(Stream, u8), LinkError>;
 
-pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
+    /// The underlying socket. The fake has none.
+    fn tcp(&self) -> Option<&TcpStream>;
+}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+impl Duplex for TcpStream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+}
+
+impl Duplex for TlsStream<TcpStream> {
+    fn tcp(&self) -> Option<&TcpStream> {
+        Some(self.get_ref().0)
+    }
+}
+
+impl Duplex for DuplexStream {
+    fn tcp(&self) -> Option<&TcpStream> {
+        None
+    }
+}
 
 /// Connects and completes the TLS and token handshakes, with a timeout.
 pub(crate) async fn connect(settings: &Settings, endpoint: &Arc<str>) -> Connected {

@@ -4,6 +4,7 @@ mod connect;
 pub(crate) mod runtime;
 mod socket;
 pub(crate) mod task;
+mod turns;
 
 use std::future::poll_fn;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,6 +13,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::{Notify, Semaphore};
 
 use self::runtime::Runtime;
+use self::turns::{Turn, Turns};
 use crate::config::Settings;
 use crate::error::{AcquireError, NotAcquired, ReleaseError, Unconfirmed};
 use crate::events::Hook;
@@ -36,6 +38,7 @@ pub(crate) struct Shared {
 pub(crate) struct State {
     pub(crate) core: Core,
     mailboxes: IdMap<Mailbox>,
+    turns: Turns,
     hook: Option<Hook>,
     /// The pending releases of tickets, if there is a hook.
     holds: IdMap<(Keys, Hold)>,
@@ -43,11 +46,12 @@ pub(crate) struct State {
     task: Option<Waker>,
 }
 
-/// Holds a call's latest event until the caller's task runs.
+/// Holds a call's final event, or else its newest position, until the caller's task runs.
 struct Mailbox {
     keys: Keys,
     event: Option<Event>,
     waker: Option<Waker>,
+    position: Option<(Turn, QueuePosition)>,
     wants_position: bool,
 }
 
@@ -62,6 +66,7 @@ impl Shared {
             state: Mutex::new(State {
                 core,
                 mailboxes: IdMap::default(),
+                turns: Turns::default(),
                 hook,
                 holds: IdMap::default(),
                 task: None,
@@ -208,36 +213,56 @@ impl Shared {
         start: impl FnOnce(&mut State) -> Result<CallId, E>,
         cx: &Context<'_>,
     ) -> Poll<Result<Event, E>> {
-        let wants_position = on_queued.is_some();
-        let mailbox = || Mailbox {
-            keys: keys.clone(),
-            event: None,
-            waker: Some(cx.waker().clone()),
-            wants_position,
-        };
         let Some(id) = *pending else {
             return self.update(|state| {
                 let id = start(state)?;
-                state.mailboxes.insert(id, mailbox());
+                let mailbox = Mailbox {
+                    keys: keys.clone(),
+                    event: None,
+                    waker: Some(cx.waker().clone()),
+                    position: None,
+                    wants_position: on_queued.is_some(),
+                };
+                state.mailboxes.insert(id, mailbox);
                 *pending = Some(id);
                 Poll::Pending
             });
         };
         let mut state = self.lock();
-        let position = match state.take_event(id) {
-            None => None,
-            Some(Event::Queued(_, position)) => Some(position),
-            Some(event) => {
-                *pending = None;
-                return Poll::Ready(Ok(event));
-            }
-        };
-        state.mailboxes.insert(id, mailbox());
-        drop(state);
-        if let (Some(on_queued), Some(position)) = (on_queued, position) {
-            on_queued(position);
+        let mailbox = &mut state.mailboxes[&id];
+        if mailbox.event.is_some() {
+            *pending = None;
+            return Poll::Ready(Ok(state.take_event(id).expect("the call has ended")));
+        }
+        mailbox.waker = Some(cx.waker().clone());
+        if let Some(on_queued) = on_queued {
+            self.deliver_position(state, id, on_queued);
         }
         Poll::Pending
+    }
+
+    /// Runs the callback outside the lock, if the call has a position and its turn has come.
+    fn deliver_position(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        id: CallId,
+        on_queued: &mut dyn FnMut(QueuePosition),
+    ) {
+        let Some((turn, position)) = state.mailboxes[&id].position else {
+            return;
+        };
+        let started_at = self.now();
+        if state.turns.claim(started_at, turn, id) {
+            state.mailboxes[&id].position = None;
+            drop(state);
+            on_queued(position);
+            let now = self.now();
+            self.lock().turns.charge(started_at, now);
+        } else {
+            drop(state);
+            // The background task must set its timer for the next turn.
+            self.update(|_| ());
+        }
     }
 
     /// Cleans up after a dropped future: an acquire is canceled, and a release continues.
@@ -279,9 +304,38 @@ impl State {
         self.core.close(now);
     }
 
+    fn next_timeout(&self) -> Option<Time> {
+        let timeouts = [self.core.next_timeout(), self.turns.next_start()];
+        timeouts.into_iter().flatten().min()
+    }
+
     /// Removes a call's mailbox and returns its contents.
     fn take_event(&mut self, id: CallId) -> Option<Event> {
-        self.mailboxes.swap_remove(&id)?.event
+        let mailbox = self.mailboxes.swap_remove(&id)?;
+        if let Some((turn, _)) = mailbox.position {
+            self.turns.withdraw(turn);
+        }
+        mailbox.event
+    }
+
+    /// A newer position keeps the turn of the one that it replaces.
+    fn offer_position(&mut self, id: CallId, position: QueuePosition) {
+        if let Some(mailbox) = self.mailboxes.get_mut(&id)
+            && mailbox.wants_position
+        {
+            let turn = match mailbox.position {
+                Some((turn, _)) => turn,
+                None => self.turns.request(id),
+            };
+            mailbox.position = Some((turn, position));
+        }
+    }
+
+    /// Collects the wakers of the waiters whose turn it is to receive a position.
+    fn start_turns(&mut self, now: Time, wakers: &mut Vec<Waker>) {
+        while let Some(id) = self.turns.start(now) {
+            wakers.extend(self.mailboxes[&id].waker.take());
+        }
     }
 
     /// Moves the core's events to their mailboxes, and collects the remaining ones in `others`.
@@ -295,21 +349,16 @@ impl State {
             {
                 hook.emit(hold.event(&keys, hold.outcome(result.as_ref().ok())));
             }
-            let mailbox = match &event {
-                Event::Queued(id, _) => self
-                    .mailboxes
-                    .get_mut(id)
-                    .filter(|mailbox| mailbox.wants_position),
-                Event::Acquired(id, _) | Event::Released(id, _) | Event::Room(id, _) => {
-                    self.mailboxes.get_mut(id)
+            match event {
+                Event::Queued(id, position) => self.offer_position(id, position),
+                Event::Acquired(id, _) | Event::Released(id, _) | Event::Room(id, _)
+                    if self.mailboxes.contains_key(&id) =>
+                {
+                    let mailbox = &mut self.mailboxes[&id];
+                    mailbox.event = Some(event);
+                    wakers.extend(mailbox.waker.take());
                 }
-                _ => None,
-            };
-            if let Some(mailbox) = mailbox {
-                mailbox.event = Some(event);
-                wakers.extend(mailbox.waker.take());
-            } else {
-                others.push(event);
+                _ => others.push(event),
             }
         }
     }

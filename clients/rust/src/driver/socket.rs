@@ -1,9 +1,11 @@
 //! An authenticated connection and its unwritten output.
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::connect::Stream;
@@ -36,6 +38,14 @@ impl Socket {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             count => Ok(count),
         })
+    }
+
+    /// Asks the kernel, because the runtime may not have polled for readiness since bytes arrived.
+    pub(super) fn has_unread(&self) -> bool {
+        let peek = |tcp| SockRef::from(tcp).peek(&mut [MaybeUninit::uninit()]);
+        self.stream
+            .tcp()
+            .is_some_and(|tcp| matches!(peek(tcp), Ok(1)))
     }
 
     pub(super) fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -16,7 +16,7 @@ use super::{Shared, State};
 use crate::error::LinkError;
 use crate::events::log;
 use crate::limits::WRITE_CHUNK;
-use crate::sans_io::{Event, Time};
+use crate::sans_io::{Core, Event, Time};
 
 /// A timer that fires this late shows that the process was stopped or the runtime blocked.
 const STALL_MIN: Duration = Duration::from_millis(200);
@@ -24,6 +24,9 @@ const STALL_MIN: Duration = Duration::from_millis(200);
 const STALL_GRACE: Duration = Duration::from_millis(50);
 /// Bytes of replies that are read at once.
 const READ_BUFFER: usize = 32 << 10;
+/// After a read this large, more replies may be on their way from the server's buffers. It is less
+/// than the largest TLS record.
+const FLOOD_BYTES: usize = 8 << 10;
 
 /// Consecutive reads from one socket before writes get a turn.
 const READS_IN_A_ROW: usize = 8;
@@ -88,6 +91,16 @@ struct Io {
     input: Box<[u8]>,
 }
 
+impl Io {
+    /// Whether the core has requests for a socket that can take them.
+    fn has_output(&mut self, core: &Core) -> bool {
+        let mut connections = self.connections.iter_mut().enumerate();
+        connections.any(|(link, connection)| {
+            connection.free_output().is_some() && core.wants_transmit(link)
+        })
+    }
+}
+
 impl Future for Task {
     type Output = ();
 
@@ -98,15 +111,12 @@ impl Future for Task {
         loop {
             task.write(cx);
             let (has_output, is_alone, timeout, is_stopped) = task.step(|state, io| {
-                let mut connections = io.connections.iter_mut().enumerate();
-                let has_output = connections.any(|(link, connection)| {
-                    connection.free_output().is_some() && state.core.wants_transmit(link)
-                });
+                let has_output = io.has_output(&state.core);
                 state.task = (!has_output).then(|| cx.waker().clone());
                 (
                     has_output,
                     state.mailboxes.len() <= 1,
-                    state.core.next_timeout(),
+                    state.next_timeout(),
                     state.core.is_stopped(),
                 )
             });
@@ -159,6 +169,9 @@ impl Task {
         let mut state = self.shared.lock();
         let result = input(&mut state, &mut self.io);
         state.deliver(&mut self.wakers, &mut self.events);
+        if state.turns.next_start().is_some() {
+            state.start_turns(self.shared.now(), &mut self.wakers);
+        }
         drop(state);
         self.wakers.drain(..).for_each(Waker::wake);
         let mut events = std::mem::take(&mut self.events);
@@ -262,7 +275,12 @@ impl Task {
                     Poll::Ready(Err(error)) => self.on_io_error(link, &error),
                     Poll::Ready(Ok(count)) => {
                         let now = self.shared.now();
-                        self.step(|state, io| state.core.received(now, link, &io.input[..count]));
+                        self.step(|state, io| {
+                            state.core.received(now, link, &io.input[..count]);
+                            if count >= FLOOD_BYTES {
+                                state.core.behind(now, link);
+                            }
+                        });
                     }
                 },
             }
@@ -337,8 +355,32 @@ impl Task {
                 return true;
             }
         }
-        self.step(|state, _| state.core.handle_timeout(now));
+        if self
+            .shared
+            .lock()
+            .core
+            .next_timeout()
+            .is_some_and(|timeout| timeout <= now)
+        {
+            self.handle_timeout(cx, now);
+        }
         true
+    }
+
+    /// Runs the core's timers, but fails no call that only waits for this task to write or read.
+    fn handle_timeout(&mut self, cx: &mut Context<'_>, now: Time) {
+        while self.step(|state, io| io.has_output(&state.core)) {
+            self.transmit();
+            self.write(cx);
+        }
+        for link in 0..self.read_wakers.len() {
+            if let Connection::Open(socket) = &self.io.connections[link]
+                && (self.read_wakers[link].is_ready.load(Ordering::Acquire) || socket.has_unread())
+            {
+                self.shared.lock().core.behind(now, link);
+            }
+        }
+        self.step(|state, _| state.core.handle_timeout(now));
     }
 
     fn on_io_error(&mut self, link: usize, error: &std::io::Error) {

@@ -10,7 +10,9 @@ use super::{CallId, Core, Event, Keys, NEVER, QueuePosition, Recovery, Time};
 use crate::error::{
     AcquireError, InvalidArgument, NotAcquired, ReleaseError, Unconfirmed, Unknown,
 };
-use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX, RELEASES_MAX};
+use crate::limits::{
+    ACQUIRE_RETRY_MAX, CATCH_UP_INTERVAL, CATCH_UPS_MAX, RELEASE_RETRY_MAX, RELEASES_MAX,
+};
 use crate::{NamedAttempt, RoomError};
 
 /// Minimum interval from one check of all calls' deadlines to the next scheduled one.
@@ -40,6 +42,8 @@ pub(super) struct Call {
     pub(super) doubt: Option<Box<Unknown>>,
     /// The backoff exponent.
     pub(super) pauses: u32,
+    /// How often a deadline was postponed, because the client was behind with reading.
+    catch_ups: u16,
     /// The deadline in the Ready and Paused stages.
     pub(super) send_by: Time,
     /// The deadline in the Sent stage.
@@ -101,6 +105,7 @@ impl Call {
             attempt: 0,
             doubt: None,
             pauses: 0,
+            catch_ups: 0,
             send_by,
             reply_by,
         }
@@ -140,6 +145,15 @@ impl Call {
     pub(super) fn suspend_cancel_deadline(&mut self) {
         if matches!(self.kind, Kind::Cancel { .. }) {
             (self.send_by, self.reply_by) = (NEVER, NEVER);
+        }
+    }
+
+    /// Awaits the reply to the latest attempt until at least `until`.
+    fn postpone(&mut self, until: Time) {
+        self.catch_ups += 1;
+        self.reply_by = self.reply_by.max(until);
+        if let Stage::Sent { lost_at, .. } = &mut self.stage {
+            *lost_at = until.max(*lost_at);
         }
     }
 
@@ -295,6 +309,11 @@ impl Core {
             let call = &self.calls[&id];
             match call.stage {
                 Stage::Paused { .. } if now < call.send_by => self.set_stage(id, Stage::Ready),
+                Stage::Sent { link, .. }
+                    if now < self.links[link].behind_until && call.catch_ups < CATCH_UPS_MAX =>
+                {
+                    self.call(id).postpone(now + CATCH_UP_INTERVAL)
+                }
                 Stage::Sent { lost_at, .. } if lost_at <= now => {
                     self.give_up(id, Unknown::LeaderChanged)
                 }

@@ -13,7 +13,7 @@ use super::call::{ReadyQueue, Stage};
 use super::{CallId, Core, Event, IdMap, Keys, Mode, NEVER, Time};
 use crate::LinkStatus;
 use crate::error::{LinkError, Unknown};
-use crate::limits::{PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
+use crate::limits::{CATCH_UP_INTERVAL, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
 
 /// How long a replaced leader has to reply to an acquire that may not be resumed.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(250);
@@ -46,6 +46,8 @@ pub(super) struct Link {
     /// The start of the silence timeout. It restarts whenever bytes arrive, and when a request is
     /// sent while no other is outstanding.
     pub(super) silent_since: Time,
+    /// Until this time, unread replies may have arrived.
+    pub(super) behind_until: Time,
     pub(super) backoff: Reconnect,
     pinged_at: Time,
     pub(super) problem: LinkError,
@@ -109,6 +111,7 @@ impl Link {
             term: 0,
             sent_at: Time::ZERO,
             silent_since: Time::ZERO,
+            behind_until: Time::ZERO,
             backoff: Reconnect::new(),
             pinged_at: Time::ZERO,
             problem: LinkError::Connecting {
@@ -193,6 +196,14 @@ impl Core {
         for link in &mut self.links {
             link.silent_since = now.min(link.silent_since + duration);
         }
+    }
+
+    /// Reports that a link has, or may have, bytes that the driver has not read yet. They are not
+    /// silence, and they postpone the deadlines of the calls that await a reply on that link.
+    pub fn behind(&mut self, now: Time, index: usize) {
+        let link = &mut self.links[index];
+        link.silent_since = link.silent_since.max(now);
+        link.behind_until = now + CATCH_UP_INTERVAL;
     }
 
     /// The status of each configured link, and then of each discovered one.

@@ -11,7 +11,8 @@ use super::link::{Request, Sent};
 use super::{CallId, Core, NEVER, Time};
 use crate::error::Unknown;
 use crate::limits::{
-    IN_FLIGHT_MAX, IN_FLIGHT_RELEASE_RESERVE, NAMED_SENDS_MAX, RELEASE_TIMEOUT, WRITE_CHUNK,
+    IN_FLIGHT_MAX, IN_FLIGHT_RELEASE_RESERVE, NAMED_SENDS_MAX, RELEASE_TIMEOUT, REPLY_GRACE,
+    WRITE_CHUNK,
 };
 
 impl Core {
@@ -86,7 +87,10 @@ impl Core {
         let is_extended = self.is_extended();
         let call = self.calls.get_mut(&id).expect("a ready call is pending");
         let named = call.named.as_deref().copied();
-        if now >= call.send_by || (named.is_some() && call.attempt == NAMED_SENDS_MAX) {
+        if call.attempt == 0 {
+            // The client may have been too busy to send it earlier.
+            call.reply_by = call.reply_by.max(now + REPLY_GRACE);
+        } else if now >= call.send_by || (named.is_some() && call.attempt == NAMED_SENDS_MAX) {
             return self.give_up(id, Unknown::NoReply);
         }
         let link = &mut self.links[index];
