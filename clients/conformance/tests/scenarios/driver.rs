@@ -148,6 +148,12 @@ impl Driver {
         self.send_keys(&format!("scope\t{WAIT_MS}\t{lease_ms}\t0\t"), keys)
     }
 
+    /// Starts `calls` acquires whose callbacks block. Each releases its lock at once.
+    pub fn crowd(&self, calls: usize, callback_ms: u64, wait_ms: u64, key: &str) -> Call {
+        let command = format!("crowd\t{calls}\t{callback_ms}\t{wait_ms}\t{LEASE_MS}\t0\ton_queued");
+        self.send_keys(&command, &[key])
+    }
+
     pub fn finish(&self, scope: &Call, result: &str) {
         self.send(&format!("finish\t{}\t{result}", scope.id));
     }
@@ -378,6 +384,14 @@ impl Call {
             assert!(message.contains(word), "`{message}` lacks `{word}`");
         }
         message
+    }
+
+    /// Expects all the calls of a crowd to end in the same way.
+    #[track_caller]
+    pub fn all_end_as(&self, kind: &str, calls: usize) {
+        let fields = self.expect("crowd");
+        let (_positions, kinds) = fields.split_once('\t').expect("the counts");
+        assert_eq!(kinds, format!("{kind}\t{calls}"));
     }
 
     /// Expects the final event to have this name, and returns its other fields.

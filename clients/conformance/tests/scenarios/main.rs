@@ -3,6 +3,7 @@
 
 mod api;
 mod config;
+mod crowd;
 mod discovery;
 mod driver;
 mod fake;

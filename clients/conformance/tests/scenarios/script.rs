@@ -104,6 +104,11 @@ impl Script {
         }
     }
 
+    #[track_caller]
+    pub fn next_many(&self, count: usize) -> Vec<Request<'_>> {
+        (0..count).map(|_| self.next()).collect()
+    }
+
     /// Expects the release of `token` as the next request, and confirms it.
     #[track_caller]
     pub fn confirm_release(&self, keys: &[&str], token: u64) {
