@@ -153,6 +153,26 @@ func TestPanicInOnQueuedLeavesTheQueue(t *testing.T) {
 	client.Acquire(t.Context(), t.Name(), whenQueued(func() { panic("callback failed") }))
 }
 
+func TestBlockedOnQueuedDeniesNoWaiterItsTurn(t *testing.T) {
+	const waiters = 100
+	client := connect(t)
+	hold(t, client)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	blocked := make(chan struct{})
+	options := long
+	options.OnQueued = func(Position) {
+		blocked <- struct{}{}
+		<-ctx.Done()
+	}
+	for range waiters {
+		go client.Acquire(ctx, t.Name(), options)
+	}
+	for range waiters {
+		<-blocked
+	}
+}
+
 func TestCloseInterruptsTheHandshake(t *testing.T) {
 	defer goleak.VerifyNone(t)
 	client := connectToSilentServer(t)

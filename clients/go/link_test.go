@@ -5,6 +5,7 @@ import (
 	"net"
 	"runtime"
 	"testing"
+	"time"
 )
 
 // countingConn reports each write, without blocking the writer.
@@ -40,4 +41,26 @@ func TestRunnableCallersShareWrites(t *testing.T) {
 	if writes := len(conn.writes); writes > callers/4 {
 		t.Errorf("%d requests took %d writes", callers, writes)
 	}
+}
+
+func TestDeadlinesWaitForAClientThatIsBehind(t *testing.T) {
+	client, l := newClient(&Config{}), newLink("server:1", true)
+	client.links, l.up = []*link{l}, true
+	client.mu.Lock()
+	defer client.mu.Unlock()
+	defer client.sweeper.Stop()
+	call := newRelease([]string{"k"}, 1)
+	client.start(call, nil)
+	now := call.sendBy.Add(time.Second)
+	client.checkTimer(call, now)
+	client.send(nil, l, call, now)
+	l.receiving.Store(true)
+	for range maxCatchUps {
+		if call.stage != stageSent {
+			t.Fatalf("the call ended after %d steps: %v", call.catchUps, call.err)
+		}
+		l.checkBacklog(call.wakeAt)
+		client.checkTimer(call, call.wakeAt)
+	}
+	wantError(t, call.err, ErrUnconfirmed)
 }

@@ -10,6 +10,8 @@ import { setImmediate } from "node:timers/promises";
 import { createSecureContext } from "node:tls";
 import { promisify } from "node:util";
 import { Client, FakeServer, LockLostError, UnconfirmedError } from "../src/index.js";
+import { RESULT_SLICE_MS } from "../src/limits.js";
+import { Results } from "../src/results.js";
 
 const CONFIG = process.env.TEST_CLIENT_CONFIG ?? assert.fail("run `make test-clients`");
 /** The lease exceeds the wait, so a leaked grant fails the test. */
@@ -240,6 +242,30 @@ test("a blocked event loop is not the server's silence", async () => {
     setTimeout(() => held.release(), 50);
   };
   await client.acquire("silence", { ...LONG, onQueued });
+});
+
+test("an acquire that a blocked event loop made late is still sent", async () => {
+  await using client = await connect();
+  const pending = client.acquire("late", { leaseMs: 30_000, waitMs: 1 }).then(
+    (ticket) => ticket.release(),
+    (error) => error.outcome,
+  );
+  blockEventLoop(600);
+  assert.notEqual(await pending, "unavailable");
+});
+
+test("busy callers of a crowd let the event loop turn between their results", async () => {
+  const results = new Results();
+  const order: string[] = [];
+  for (const caller of ["first", "second"]) {
+    results.add(() => {
+      order.push(caller);
+      setTimeout(() => order.push("timer"));
+      blockEventLoop(RESULT_SLICE_MS + 5);
+    });
+  }
+  await results.flush();
+  assert.deepEqual(order, ["first", "timer", "second", "timer"]);
 });
 
 test("retrying a call that fails at once does not starve the event loop", async () => {

@@ -7,7 +7,8 @@
 //! 2. handle every [`Core::poll_event`];
 //! 3. arrange to call [`Core::handle_timeout`] at [`Core::next_timeout`].
 //!
-//! The driver also performs the handshake, and checks `min_work` when the caller takes a grant.
+//! Before `handle_timeout`, it transmits what it can, and reports unread bytes with [`Core::behind`].
+//! It also performs the handshake, paces positions, and checks `min_work` when the caller takes a grant.
 #![doc = include_str!("states.md")]
 
 mod backoff;

@@ -155,6 +155,48 @@ fn without_resume_the_old_leader_has_250_ms_to_reply() {
 }
 
 #[test]
+fn backlog_postpones_a_deadline_for_a_limited_time_and_is_not_silence() {
+    let mut s = Script::cluster(Recovery::Cancel);
+    let [answered, _] = [(); 2].map(|()| {
+        s.acquire(secs(1));
+        s.expect_attempt(0)
+    });
+    let fall_behind = |s: &mut Script, seconds: u32| {
+        for _ in 0..100 * seconds {
+            s.core.behind(s.now, 0);
+            s.advance(millis(10));
+        }
+    };
+    fall_behind(&mut s, 31);
+    let request_id = answered.request_id;
+    s.reply(0, Reply::TimedOut { request_id });
+    assert_eq!(
+        s.results(),
+        [Err(AcquireError::NotAcquired(NotAcquired::TimedOut))]
+    );
+    fall_behind(&mut s, 1);
+    assert_eq!(
+        s.results(),
+        [Err(AcquireError::Indeterminate(Unknown::NoReply))]
+    );
+}
+
+#[test]
+fn late_first_attempt_has_250_ms_for_its_reply() {
+    let mut s = Script::cluster(Recovery::Cancel);
+    s.acquire(secs(1));
+    s.now += secs(2);
+    assert_eq!(s.expect_attempt(0).wait_ms, 1);
+    s.advance(millis(249));
+    assert_eq!(s.results(), []);
+    s.advance(millis(1));
+    assert_eq!(
+        s.results(),
+        [Err(AcquireError::Indeterminate(Unknown::NoReply))]
+    );
+}
+
+#[test]
 fn timeout_needs_a_cancel_only_after_an_attempt_in_doubt() {
     for is_in_doubt in [false, true] {
         let mut s = Script::cluster(Recovery::Resume);

@@ -77,6 +77,33 @@ class LimitsTest {
   }
 
   @Test
+  void backlogIsNotSilenceAndPostponesADeadlineForALimitedTime() {
+    Link link = connect();
+    var call = acquire();
+    core.transmit(link, ByteBuffer.allocate(Limits.CHUNK_BYTES));
+    core.now = call.replyBy;
+    for (int step = 0; step <= Limits.CATCH_UPS_MAX; step++) {
+      assertEquals(Stage.SENT, call.stage);
+      link.checkBacklog(core.now, true);
+      core.handleTimeout();
+      core.now += Limits.CATCH_UP_INTERVAL_NS;
+    }
+    assertTrue(link.isUp());
+    assertEquals(Outcome.INDETERMINATE, call.error.outcome());
+  }
+
+  @Test
+  void lateFirstAttemptIsSentIfTheLinkCanTakeIt() {
+    Link link = connect();
+    var call = acquire();
+    core.now = call.replyBy;
+    core.handleTimeout();
+    core.transmit(link, ByteBuffer.allocate(Limits.CHUNK_BYTES));
+    assertEquals(Stage.SENT, call.stage);
+    assertEquals(core.now + Limits.REPLY_GRACE_NS, call.replyBy);
+  }
+
+  @Test
   void seedsAndDiscoveredLinksAreBounded() {
     var addresses =
         IntStream.rangeClosed(0, Limits.SEEDS_MAX).mapToObj(n -> "localhost:1" + n).toList();

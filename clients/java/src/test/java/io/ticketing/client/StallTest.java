@@ -16,6 +16,7 @@ import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.logging.Logger;
 import java.util.regex.Pattern;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 
@@ -63,6 +64,19 @@ class StallTest extends ServerFixture {
     blocked.acquire();
     holder.close();
     future.get().close();
+  }
+
+  @Test
+  void blockedOnQueuedCallbacksDenyNoWaiterItsTurn() throws Exception {
+    var holder = client.acquire(key, OPTIONS);
+    var options = OPTIONS.withOnQueued(position -> block());
+    var futures =
+        Stream.generate(() -> client.acquireAsync(key, options))
+            .limit(Limits.CALLBACKS_MAX + 1)
+            .toList();
+    blocked.acquire(futures.size());
+    futures.forEach(future -> future.cancel(false));
+    holder.close();
   }
 
   @Test
