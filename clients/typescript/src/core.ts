@@ -218,6 +218,7 @@ export class Core extends Backend implements LinkOwner {
   #flush(link: Link): void {
     const [now, wasIdle] = [realClock.now(), !link.awaitsReply];
     const frames: Buffer[] = [];
+    const calls: Call[] = [];
     let bytes = 0;
     for (const call of this.#readyFor(link)) {
       const limit =
@@ -229,11 +230,19 @@ export class Core extends Backend implements LinkOwner {
       }
       const frame = this.#send(link, call, now);
       frames.push(frame);
+      calls.push(call);
       bytes += frame.length;
     }
     if (bytes === 0) return;
     link.connection?.write(Buffer.concat(frames, bytes), wasIdle);
+    this.#allowForLag(calls, realClock.now() - now);
     this.scheduleFlush();
+  }
+
+  /** A wait starts when the server gets the request, so a slow batch delays every TimedOut in it. */
+  #allowForLag(calls: Call[], lagMs: number): void {
+    if (lagMs < limits.CATCH_UP_INTERVAL_MS) return;
+    for (const call of calls) this.#setTimer(call, call.replyBy + lagMs);
   }
 
   /** Cancels and releases go first, because other clients are waiting for them. */
