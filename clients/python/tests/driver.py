@@ -219,11 +219,15 @@ async def run_crowd_async(id, crowd):
 
 
 def run_crowd(id, crowd, started):
-    gate, begun, results = threading.Event(), SimpleQueue(), SimpleQueue()
+    # Threads pass a lock one by one, whereas an event would have all compete for the interpreter.
+    gate = threading.Lock()
+    gate.acquire()
+    begun, results = SimpleQueue(), SimpleQueue()
     crowds[id] = [(id, number) for number in crowd.numbers]
 
     def call(number):
-        gate.wait()
+        with gate:
+            pass
         try:
             start = partial(crowd.acquire, number)
             ticket = acquire_on_thread((id, number), start, partial(begun.put, None))
@@ -236,7 +240,7 @@ def run_crowd(id, crowd, started):
 
     for number in crowd.numbers:
         threading.Thread(target=lambda n: results.put(call(n)), args=[number], daemon=True).start()
-    gate.set()
+    gate.release()
     for _ in crowd.numbers:
         begun.get()
     started.set()
