@@ -6,15 +6,16 @@ import threading
 import pytest
 from services import poll
 
-from ticketing_client import Config, QueuePosition, Ticket, UnavailableError
+from ticketing_client import Config, Ticket, UnavailableError
 from ticketing_client import _limits as limits
 from ticketing_client._arguments import Keys
-from ticketing_client._calls import Acquire, Release
+from ticketing_client._calls import POSITION, Acquire, Release
 from ticketing_client._core import Core
 from ticketing_client._events import Reporter
 from ticketing_client._link import State
+from ticketing_client._mailbox import run
 from ticketing_client._router import Router
-from ticketing_client._runtime import now, run
+from ticketing_client._runtime import now
 from ticketing_client._wire import Topology, frame
 from ticketing_client.testing import Fake
 
@@ -87,7 +88,8 @@ def test_slow_callback_skips_old_positions():
     def on_queued(position):
         seen.append(position.ahead)
         for ahead in (3, 2, 1) if len(seen) == 1 else (9,):
-            call.report(QueuePosition(ahead, None))
+            call.position = ahead, 0
+            call.notify(POSITION)
         if len(seen) == 2:
             holder.release()
 

@@ -108,6 +108,11 @@ def test_calls_end_although_the_io_thread_is_stuck(client, key, monkeypatch):
     unstick.set()
 
 
+def test_a_blocking_program_does_not_import_asyncio():
+    script = "import sys, ticketing_client; assert 'asyncio' not in sys.modules"
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
 def test_async_client_needs_no_executor(config, key):
     async def scenario():
         await asyncio.get_running_loop().shutdown_default_executor()

@@ -33,6 +33,8 @@ class Permits:
 
 Duration = float | timedelta
 KeysLike = str | Shared | Permits | Iterable[str | Shared | Permits]
+_NOT_A_SET = (str, Shared, Permits, bytes, Mapping)
+_NUMBER = (int, float, Real)
 
 
 class Dismissal(NamedTuple):
@@ -45,22 +47,30 @@ class Dismissal(NamedTuple):
 class Keys:
     """A validated key or key set in ascending order, with each key's `max_holders`."""
 
-    __slots__ = ("encoded", "first", "is_set", "listed", "modes", "names")
+    __slots__ = ("encoded", "first", "is_exclusive", "is_set", "modes", "names")
 
     def __init__(self, keys: KeysLike) -> None:
         # Iterating over a mapping would ignore its values, which look like modes.
-        if isinstance(keys, str | bytes | Mapping) or not isinstance(keys, Iterable):
-            pairs = [_parse_key(keys)]
+        if isinstance(keys, _NOT_A_SET) or not isinstance(keys, Iterable):
+            self.first, mode = _parse_key(keys)
+            self.modes = {self.first.decode(): mode}
+            self.is_exclusive = mode == EXCLUSIVE
         else:
             pairs = sorted(map(_parse_key, keys))
-        if not 1 <= len(pairs) <= KEYS_MAX or len(dict(pairs)) < len(pairs):
-            raise InvalidArgumentError(f"a key set must have 1 to {KEYS_MAX} keys, all distinct")
-        self.modes = {key.decode(): mode for key, mode in pairs}
+            self.modes = {key.decode(): mode for key, mode in pairs}
+            if not 1 <= len(pairs) <= KEYS_MAX or len(self.modes) < len(pairs):
+                raise InvalidArgumentError(
+                    f"a key set must have 1 to {KEYS_MAX} keys, all distinct"
+                )
+            self.first = pairs[0][0]
+            self.is_exclusive = set(self.modes.values()) == {EXCLUSIVE}
         self.names = tuple(self.modes)
-        self.is_set = len(pairs) > 1
-        self.first = pairs[0][0]
-        self.listed = bytes([len(pairs)]) + b"".join(bytes([len(key)]) + key for key, _ in pairs)
-        self.encoded = self.listed if self.is_set else self.first
+        self.is_set = len(self.names) > 1
+        self.encoded = _encode_list(self.names) if self.is_set else self.first
+
+    def listed(self) -> bytes:
+        """The encoding of a key set, which some requests use for a single key too."""
+        return self.encoded if self.is_set else _encode_list(self.names)
 
     def dismissal(
         self, reason: str, keys: str | Iterable[str] | None, duration: Duration
@@ -97,7 +107,7 @@ def is_reason(text: str) -> bool:
 def seconds(name: str, value: object, least: float, most: float) -> float:
     if isinstance(value, timedelta):
         value = value.total_seconds()
-    if isinstance(value, bool) or not isinstance(value, (int, float, Real)):
+    if isinstance(value, bool) or not isinstance(value, _NUMBER):
         raise InvalidArgumentError(f"{name} must be a number of seconds or a timedelta")
     if not (value <= most and not value < least):
         raise InvalidArgumentError(f"{name} of {value} s: must be {least} to {most} s")
@@ -129,6 +139,14 @@ def _parse_key(key: object) -> tuple[bytes, int]:
             " without space, LF or CR"
         )
     return data, mode
+
+
+def _encode_list(names: tuple[str, ...]) -> bytes:
+    encoded = bytearray([len(names)])
+    for key in map(str.encode, names):
+        encoded.append(len(key))
+        encoded += key
+    return bytes(encoded)
 
 
 def _utf8(text: object) -> bytes:

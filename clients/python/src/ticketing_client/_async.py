@@ -8,7 +8,8 @@ from typing import Any
 from ._arguments import Duration, Keys, KeysLike
 from ._base import BaseClient, BaseTicket
 from ._calls import Acquire, QueuePosition
-from ._runtime import now, run_async
+from ._loop import run_async
+from ._runtime import now
 
 
 class AsyncClient(BaseClient):
@@ -28,12 +29,7 @@ class AsyncClient(BaseClient):
 
         The arguments and errors are those of `Client.acquire`. `on_queued` runs on the event loop.
         """
-
-        async def acquire() -> AsyncTicket:
-            call = Acquire(Keys(keys), now(), lease, wait, min_work, dismissible)
-            return await run_async(self._acquire(AsyncTicket, call, on_queued))
-
-        return PendingTicket(acquire())
+        return PendingTicket(self._run_acquire(keys, lease, wait, min_work, dismissible, on_queued))
 
     async def release(self, keys: KeysLike, token: int) -> bool:
         """Release by keys and token, like `Client.release`."""
@@ -52,6 +48,18 @@ class AsyncClient(BaseClient):
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
+
+    async def _run_acquire(
+        self,
+        keys: KeysLike,
+        lease: Duration,
+        wait: Duration,
+        min_work: Duration,
+        dismissible: bool,
+        on_queued: Callable[[QueuePosition], object] | None,
+    ) -> AsyncTicket:
+        call = Acquire(Keys(keys), now(), lease, wait, min_work, dismissible)
+        return await run_async(self._acquire(AsyncTicket, call, on_queued))
 
 
 class AsyncTicket(BaseTicket):

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from . import _limits as limits
 from ._arguments import Dismissal, Duration, Keys, KeysLike, check_callback, check_integer, seconds
-from ._backend import Backend, receive
-from ._calls import Acquire, Listener, QueuePosition, Release
+from ._backend import Backend
+from ._calls import POSITION, Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._driver import Driver
 from ._errors import (
@@ -23,7 +23,8 @@ from ._errors import (
     UnconfirmedReleaseError,
 )
 from ._events import AcquireEnded, LockEnded, Reporter
-from ._runtime import EXPIRED, Mailbox, RLock, Steps, current_hub, now
+from ._mailbox import EXPIRED, Mailbox, Steps
+from ._runtime import RLock, current_hub, now
 
 _Ticket = TypeVar("_Ticket", bound="BaseTicket")
 _STUCK = "the client's I/O thread did not respond in time"
@@ -59,10 +60,9 @@ class BaseClient:
         try:
             backend = yield from self._start(call.send_by)
             backend.acquire(call)
-            while isinstance(event := (yield from receive(events, call.reply_by)), QueuePosition):
-                # A slow callback must not work through old positions while the lease runs.
-                if on_queued is not None and event is call.position and not call.has_ended():
-                    on_queued(event)
+            while (event := (yield from backend.receive(events, call.reply_by))) is POSITION:
+                assert on_queued is not None
+                backend.deliver_position(call, on_queued)
             if event is EXPIRED:
                 raise IndeterminateError(_STUCK)
             ticket = ticket_type(self, backend, call)
@@ -76,7 +76,8 @@ class BaseClient:
             raise
         finally:
             report = backend.report if backend else Reporter(self.config.on_event)
-            report(AcquireEnded(call.keys.names, outcome, now() - call.started_at))
+            if report.has_hook:
+                report(AcquireEnded(call.keys.names, outcome, now() - call.started_at))
 
     def _release(self, keys: KeysLike, token: int) -> Steps[bool]:
         call = Release(Keys(keys), check_integer("the token", token, limits.TOKEN_MAX))
@@ -220,7 +221,8 @@ class _Hold:
         self._started_at = now()
         self._ended_at = limits.NEVER
         self.is_detached = False
-        call.listeners.append(self._report)
+        if backend.report.has_hook:
+            call.listeners.append(self._report)
 
     def is_owned(self) -> bool:
         return not self.is_detached and not self.backend.is_inherited()
@@ -264,7 +266,7 @@ class _Hold:
 def _await_release(backend: Backend, call: Release, deadline: float) -> Steps[bool]:
     done = Mailbox()
     backend.release(call, done.put)
-    if (yield from receive(done, deadline)) is EXPIRED:
+    if (yield from backend.receive(done, deadline)) is EXPIRED:
         raise UnconfirmedReleaseError(_STUCK)
     if call.error:
         raise call.error

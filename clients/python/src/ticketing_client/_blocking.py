@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable
 from ._arguments import Duration, Keys, KeysLike
 from ._base import BaseClient, BaseTicket
 from ._calls import Acquire, QueuePosition
-from ._runtime import now, run
+from ._mailbox import run
+from ._runtime import now
 
 
 class Client(BaseClient):
@@ -35,7 +36,8 @@ class Client(BaseClient):
                 and reported as not acquired.
             dismissible: Whether a holder may end this wait with `Ticket.release_and_dismiss`.
             on_queued: Called on this thread when the acquire joins the wait queue or resumes, and
-                then at most once a second as its position changes. A slow one skips positions.
+                then at most once a second as its position changes. It gets the newest position, and
+                skips older ones if callbacks are slow or thousands of calls wait.
 
         Raises:
             NotAcquiredError: The lock was definitely not acquired.

@@ -10,10 +10,11 @@ from struct import pack
 from typing import TYPE_CHECKING
 
 from . import _limits as limits
-from ._arguments import EXCLUSIVE, Dismissal, Duration, Keys, seconds
+from . import _wire as wire
+from ._arguments import Dismissal, Duration, Keys, seconds
 from ._errors import InvalidArgumentError, TicketingError
 from ._limits import NEVER
-from ._wire import NO_SEQUENCE, Reply, request
+from ._wire import Reply, frame
 
 if TYPE_CHECKING:
     from ._link import Link
@@ -29,8 +30,10 @@ class QueuePosition:
     """Seconds, from the key's recent grant rate. None until the key was granted to a waiter."""
 
 
-# Receives a position, or None once the call has ended. It must not block.
-Listener = Callable[[QueuePosition | None], None]
+# Receives `POSITION` when a waiter should take its position, or None once the call has ended. It
+# must not block.
+Listener = Callable[[object], None]
+POSITION = object()
 
 _FAILURES = (Reply.MOVED, Reply.INDETERMINATE, Reply.ERROR)
 
@@ -43,6 +46,10 @@ class Stage(enum.Enum):
     ENDED = enum.auto()
 
 
+# Before Python 3.12, looking up a member in its enum costs more than a function call.
+NEW, READY, SENT, PAUSED, ENDED = Stage
+
+
 class Call:
     """An operation that is sent, possibly several times, until it gets a definite reply."""
 
@@ -52,7 +59,7 @@ class Call:
     def __init__(self, keys: Keys) -> None:
         self.keys = keys
         self.id = 0
-        self.stage = Stage.NEW
+        self.stage: Stage = NEW
         self.attempt = 0
         # The link of the unanswered attempt, or the link that a ready Cancel must use.
         self.link: Link | None = None
@@ -68,19 +75,19 @@ class Call:
         self.listeners: list[Listener] = []
 
     def timeout(self) -> float:
-        return min(self.wake_at, self.reply_by if self.stage is Stage.SENT else self.send_by)
+        return min(self.wake_at, self.reply_by if self.stage is SENT else self.send_by)
 
     def has_ended(self) -> bool:
-        return self.stage is Stage.ENDED
+        return self.stage is ENDED
 
     def end(self, error: TicketingError | None = None) -> None:
-        self.error, self.stage, self.link = error, Stage.ENDED, None
+        self.error, self.stage, self.link = error, ENDED, None
         self.notify(None)
         self.listeners.clear()
 
-    def notify(self, position: QueuePosition | None) -> None:
+    def notify(self, event: object) -> None:
         for listener in self.listeners:
-            listener(position)
+            listener(event)
 
     def encode(self, request_id: int, now: float) -> bytes:
         raise NotImplementedError
@@ -91,7 +98,6 @@ class Call:
 
 class Acquire(Call):
     replies = (
-        Reply.QUEUED,
         Reply.ACQUIRED,
         Reply.STALE,
         Reply.TIMED_OUT,
@@ -126,19 +132,27 @@ class Acquire(Call):
         else:
             self.send_by = now + limits.TRY_SEND_WINDOW_S
             self.reply_by = now + limits.TRY_TIMEOUT_S
-        self.sequence = NO_SEQUENCE
+        self.sequence = wire.NO_SEQUENCE
         self.reports_position = False
-        # The latest one reported.
-        self.position: QueuePosition | None = None
+        # The newest number of waiters ahead, and estimated wait in ms. Only the waiter clears the
+        # flag, so whoever sets it must see to it that the waiter gets `POSITION`.
+        self.position: tuple[int, int] | None = None
+        self.has_new_position = False
+        self._taken_position: tuple[int, int] | None = None
         self.valid_until = 0.0
         self.domain = ""
         # The release of the accepted grant. It is shared, so the grant is released only once.
         self.release: Release | None = None
 
-    def report(self, position: QueuePosition) -> None:
-        if self.reports_position:
-            self.position = position
-            self.notify(position)
+    def take_position(self) -> QueuePosition | None:
+        """Return the newest position, unless it was taken before or the acquire has ended."""
+        self.has_new_position = False
+        position = self.position
+        if not position or position is self._taken_position or self.has_ended():
+            return None
+        self._taken_position = position
+        ahead, wait_ms = position
+        return QueuePosition(ahead, None if wait_ms == wire.WAIT_UNKNOWN else wait_ms / 1000)
 
     def grant(self, token: int, domain: str, granted_at: float) -> None:
         self.valid_until = granted_at + self.lease_s
@@ -150,21 +164,24 @@ class Acquire(Call):
         if self.wait_until is not None:
             # Never round down to 0, which would turn TimedOut into Held.
             wait_ms = max(1, math.ceil(min(self.wait_until - now, limits.WAIT_MAX_S) * 1000))
-        fields = request_id, self.id, self.attempt, self.sequence, wait_ms, self.lease_s
-        modes = self.keys.modes.values()
+        keys = self.keys
+        fields = wire.ACQUIRE.pack(
+            request_id, self.id, self.attempt, self.sequence, wait_ms, self.lease_s
+        )
         flags = self.is_dismissible | self.reports_position << 1
-        if flags or set(modes) != {EXCLUSIVE}:
-            keys = self.keys.listed + pack(f">{len(modes)}H", *modes)
-            return request(b"m", ">QQI16sIBB", *fields, flags, keys=keys)
-        opcode = b"s" if self.keys.is_set else b"a"
-        return request(opcode, ">QQI16sIB", *fields, keys=self.keys.encoded)
+        if flags or not keys.is_exclusive:
+            modes = pack(f">{len(keys.modes)}H", *keys.modes.values())
+            return frame(b"m", fields + bytes([flags]) + keys.listed() + modes)
+        return frame(b"s" if keys.is_set else b"a", fields + keys.encoded)
 
 
 class Release(Call):
+    _KEY_REPLIES = (Reply.RELEASED, Reply.NOT_FOUND, *_FAILURES)
+    _SET_REPLIES = (Reply.SET_RELEASED, Reply.NOT_FOUND, *_FAILURES)
+
     def __init__(self, keys: Keys, token: int) -> None:
         super().__init__(keys)
-        success = Reply.SET_RELEASED if keys.is_set else Reply.RELEASED
-        self.replies = (success, Reply.NOT_FOUND, *_FAILURES)
+        self.replies = self._SET_REPLIES if keys.is_set else self._KEY_REPLIES
         self.token = token
         self.was_current = True
         self.dismissal: Dismissal | None = None
@@ -174,9 +191,9 @@ class Release(Call):
             mask = sum(1 << self.keys.names.index(key) for key in self.dismissal.keys)
             reason = self.dismissal.reason.encode()
             fields = request_id, self.token, mask, self.dismissal.duration_ms, len(reason)
-            return request(b"d", ">QQHHB", *fields, keys=reason + self.keys.listed)
+            return frame(b"d", wire.DISMISS.pack(*fields) + reason + self.keys.listed())
         opcode = b"G" if self.keys.is_set else b"R"
-        return request(opcode, ">QQ", request_id, self.token, keys=self.keys.encoded)
+        return frame(opcode, wire.RELEASE.pack(request_id, self.token) + self.keys.encoded)
 
 
 class Cancel(Call):
@@ -190,7 +207,7 @@ class Cancel(Call):
 
     def encode(self, request_id: int, now: float) -> bytes:
         self.send_by = self.reply_by = min(self.send_by, now + limits.RELEASE_TIMEOUT_S)
-        return request(b"c", ">QQ", request_id, self.acquire_id, keys=self.keys.first)
+        return frame(b"c", wire.CANCEL.pack(request_id, self.acquire_id) + self.keys.first)
 
     def on_leader_lost(self) -> None:
         self.send_by = self.reply_by = NEVER

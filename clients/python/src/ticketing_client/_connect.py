@@ -31,6 +31,8 @@ class Stream:
         self.unsent = bytearray()
         # Bytes that arrived with the end of the handshake.
         self.unread = b""
+        # Whether the last read may have left bytes in the socket.
+        self.has_backlog = False
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
@@ -41,6 +43,7 @@ class Stream:
                 raise ConnectionError("closed by the server")
         except BlockingIOError:
             data = b""
+        self.has_backlog = len(data) == CHUNK_BYTES
         if not self._tls:
             return data
         self._incoming.write(data)
@@ -57,8 +60,10 @@ class Stream:
             data = self._outgoing.read()
         self.unsent += data
         if self.unsent:
-            with suppress(BlockingIOError):
+            try:
                 del self.unsent[: self.sock.send(self.unsent)]
+            except BlockingIOError:
+                return
 
     def read(self, length: int, deadline: float) -> bytes:
         while len(self.unread) < length:

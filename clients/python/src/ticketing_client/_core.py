@@ -9,7 +9,7 @@ from typing import Any
 
 from . import _limits as limits
 from . import _wire as wire
-from ._calls import Acquire, Call, Cancel, Listener, QueuePosition, Release, Stage
+from ._calls import ENDED, NEW, PAUSED, READY, SENT, Acquire, Call, Cancel, Listener, Release, Stage
 from ._config import Config
 from ._errors import (
     ClosedError,
@@ -25,15 +25,24 @@ from ._errors import (
     UnconfirmedReleaseError,
 )
 from ._events import Connected, Disconnected, Hook, log
+from ._heap import Heap
 from ._limits import NEVER
 from ._link import Link, Request, State
+from ._positions import Pacer
 from ._router import Router
+from ._timers import Timers
 from ._wire import Reply
 
 _NO_REPLY = "timed out waiting for the server's reply"
 _CLOSED = "the client is closed"
 _FULL = "too many pending acquires; lower the concurrency or use more clients"
 _LEADER_CHANGED = "the leader changed before the reply"
+_RELEASES_IN_FLIGHT_MAX = limits.IN_FLIGHT_MAX + limits.IN_FLIGHT_RELEASE_RESERVE
+# The frames that answer no request.
+_LINK_FRAMES = (Reply.PONG, Reply.HELLO, Reply.LEADER, Reply.LEADER_V3, Reply.TOPOLOGY)
+_QUEUED = Reply.QUEUED
+_ACQUIRED = Reply.ACQUIRED
+_CONFIRMATIONS = (Reply.RELEASED, Reply.SET_RELEASED, Reply.CANCELLED)
 
 
 class Core:
@@ -42,20 +51,24 @@ class Core:
     def __init__(self, config: Config, hello: bytes, report: Hook) -> None:
         self.now = 0.0
         self.router = Router(config)
+        self.pacer = Pacer()
         self.is_closed = self.is_stopped = False
         self._config = config
+        self._cluster_domain = config.identity and f"cluster:{config.identity.lower()}"
         self._hello = hello
         self._report = report
         self._ids = itertools.count(1)
         self._calls: dict[int, Call] = {}
         self._acquires = 0
-        self._ready_acquires: dict[int, Call] = {}
-        self._ready_releases: dict[int, Call] = {}
+        # Ranked by id, so that the oldest call is sent first.
+        self._ready_acquires = Heap()
+        self._ready_releases = Heap()
+        self._timers = Timers(self._calls)
         # Accepted grants that their callers have not taken yet.
         self._unclaimed: dict[int, Acquire] = {}
         # Counts leader notices, to recognize a redirect that is older than the last one.
         self._notices = 0
-        self._sweep_at = self._stop_at = NEVER
+        self._stop_at = NEVER
 
     # Inputs from callers
 
@@ -77,14 +90,14 @@ class Core:
         if call.release:
             self.claim(call)
             self.release(call.release)
-        elif call.stage is not Stage.ENDED:
+        elif call.stage is not ENDED:
             self._fail_acquire(call, None)
 
     def release(self, call: Release, listener: Listener | None = None) -> None:
-        if call.stage is Stage.NEW:
+        if call.stage is NEW:
             call.send_by = call.reply_by = self.now + limits.RELEASE_TIMEOUT_S
             self._start_release(call)
-        if listener and call.stage is Stage.ENDED:
+        if listener and call.stage is ENDED:
             listener(None)
         elif listener:
             call.listeners.append(listener)
@@ -133,32 +146,43 @@ class Core:
         for call in [call for call in self._calls.values() if call.link is link]:
             self._lose_attempt(call, f"the connection was lost before the reply ({link.problem})")
 
-    def received(self, link: Link, data: bytes) -> None:
+    def received(self, link: Link, data: bytes, has_backlog: bool = False) -> None:
+        """Handle bytes from a link. `has_backlog` means that more may be waiting in its socket."""
         link.silent_since, link.is_probed = self.now, False
-        link.input += data
+        if has_backlog:
+            self._timers.postpone(self.now)
         try:
-            while frame := wire.take_reply(link.input):
-                self._on_frame(link, *frame)
+            for reply, fields in link.decoder.feed(data):
+                if reply is _QUEUED:
+                    self._on_queued(link, *fields)
+                elif reply in _LINK_FRAMES:
+                    self._on_link_frame(link, reply, fields)
+                else:
+                    self._on_reply(link, reply, *fields)
         except ProtocolError as error:
             self.disconnected(link, error)
 
-    def transmit(self) -> None:
-        """Encode ready calls into the links' output. Releases go first: others wait for them."""
-        if not (self._ready_releases or self._ready_acquires) or not (route := self.router.route()):
-            return
-        for _, call in sorted(self._ready_releases.items()):
-            link = call.link or route
-            if link.has_capacity(limits.IN_FLIGHT_MAX + limits.IN_FLIGHT_RELEASE_RESERVE):
-                self._send(call, link)
-        for _, call in sorted(self._ready_acquires.items()):
-            if not route.has_capacity(limits.IN_FLIGHT_MAX):
-                break
-            self._send(call, route)
+    def transmit(self) -> bool:
+        """Encode ready calls into the links' output, and return whether some did not fit.
+
+        Cancels and releases go first, because other calls wait for them.
+        """
+        is_full = False
+        for link in self.router.links:
+            if link.cancels:
+                is_full |= self._send_ready(link.cancels, link, _RELEASES_IN_FLIGHT_MAX)
+        if (self._ready_releases or self._ready_acquires) and (route := self.router.route()):
+            self._send_ready(self._ready_releases, route, _RELEASES_IN_FLIGHT_MAX)
+            is_full |= self._send_ready(self._ready_acquires, route, limits.IN_FLIGHT_MAX)
+            # A resume that was too late to send has started a Cancel.
+            is_full |= self._send_ready(self._ready_releases, route, _RELEASES_IN_FLIGHT_MAX)
+        return is_full
 
     def next_timeout(self) -> float:
         if self.is_closed and not self._calls:
             return self.now
-        return min(self._sweep_at, self._stop_at, *map(self._link_timeout, self.router.links))
+        links = map(self._link_timeout, self.router.links)
+        return min(self._timers.next_timeout(), self._stop_at, *links)
 
     def handle_timeout(self) -> None:
         """Run the timers that are due. The driver must then dial the links that are connecting."""
@@ -168,8 +192,8 @@ class Core:
         for link in self.router.links:
             if self._link_timeout(link) <= self.now:
                 self._handle_link_timeout(link)
-        if self._sweep_at <= self.now:
-            self._sweep()
+        for call in self._timers.take_due(self.now):
+            self._handle_call_timeout(call)
 
     def _link_timeout(self, link: Link) -> float:
         return link.timeout(self._config._silence_s, self._acquires > 0)
@@ -199,7 +223,7 @@ class Core:
     def _start(self, call: Call, link: Link | None = None) -> None:
         call.id = next(self._ids)
         self._calls[call.id] = call
-        self._move(call, Stage.READY, link)
+        self._move(call, READY, link)
 
     def _start_release(self, call: Release | Cancel, link: Link | None = None) -> None:
         if self.is_stopped:
@@ -212,15 +236,27 @@ class Core:
     def _move(
         self, call: Call, stage: Stage, link: Link | None = None, wake_at: float = NEVER
     ) -> None:
+        if call.stage is READY:
+            self._ready_heap(call).discard(call.id)
         call.stage, call.link, call.wake_at = stage, link, wake_at
-        ready = self._ready_acquires if isinstance(call, Acquire) else self._ready_releases
-        if stage is Stage.READY:
-            ready[call.id] = call
-        else:
-            ready.pop(call.id, None)
-        self._sweep_at = min(self._sweep_at, call.timeout())
+        if stage is READY:
+            self._ready_heap(call).push(call.id, call.id)
+        self._timers.set(call.id, call.timeout())
+
+    def _ready_heap(self, call: Call) -> Heap:
+        if call.link:
+            return call.link.cancels
+        return self._ready_acquires if isinstance(call, Acquire) else self._ready_releases
+
+    def _send_ready(self, ready: Heap, link: Link, in_flight_max: int) -> bool:
+        while ready:
+            if not link.has_capacity(in_flight_max):
+                return True
+            self._send(self._calls[ready.pop()], link)
+        return False
 
     def _send(self, call: Call, link: Link) -> None:
+        """Send a call that was taken from its ready heap."""
         if self.now >= call.send_by:
             self._give_up(call, _NO_REPLY)
             return
@@ -233,13 +269,16 @@ class Core:
         link.requests[request_id] = Request(call, call.attempt, self.now, self._notices)
         link.output += call.encode(request_id, self.now)
         link.sent_at = self.now
-        self._move(call, Stage.SENT, link)
+        call.stage, call.link = SENT, link
+        self._timers.set(call.id, call.reply_by)
 
     def _end(self, call: Call, error: TicketingError | None = None) -> None:
         if self._calls.pop(call.id, None) and isinstance(call, Acquire):
             self._acquires -= 1
-        self._ready_acquires.pop(call.id, None)
-        self._ready_releases.pop(call.id, None)
+            self.pacer.remove(call, self.now)
+        if call.stage is READY:
+            self._ready_heap(call).discard(call.id)
+        self._timers.discard(call.id)
         call.end(error)
 
     def _fail_acquire(self, call: Acquire, error: TicketingError | None) -> None:
@@ -256,7 +295,7 @@ class Core:
 
     def _give_up(self, call: Call, why: str) -> None:
         """End a call without a definite reply. `why` is reported if an attempt is unanswered."""
-        doubt = why if call.stage is Stage.SENT else call.doubt
+        doubt = why if call.stage is SENT else call.doubt
         problem = self.router.problem()
         cause = doubt if problem in doubt else "; ".join(filter(None, (doubt, problem)))
         if not cause:
@@ -289,67 +328,63 @@ class Core:
 
     def _retry_now(self, call: Call) -> None:
         call.pause_s = limits.RETRY_MIN_S
-        self._move(call, Stage.READY)
+        self._move(call, READY)
 
     def _retry(self, request: Request) -> None:
         call = request.call
         if request.notices == self._notices:
-            self._move(call, Stage.PAUSED, wake_at=self.now + call.pause_s)
+            self._move(call, PAUSED, wake_at=self.now + call.pause_s)
             call.pause_s = min(2 * call.pause_s, call.retry_max_s)
         else:
             # The notice that would end the pause has arrived already.
             self._retry_now(call)
 
-    def _sweep(self) -> None:
-        """Run the calls' timers. Few calls time out, so a rare scan is cheaper than a heap."""
-        for call in [call for call in self._calls.values() if call.timeout() <= self.now]:
-            if call.stage is Stage.PAUSED and self.now < call.send_by:
-                self._move(call, Stage.READY)
-            else:
-                self._give_up(call, _LEADER_CHANGED if call.wake_at <= self.now else _NO_REPLY)
-        earliest = min(map(Call.timeout, self._calls.values()), default=NEVER)
-        self._sweep_at = max(earliest, self.now + limits.SWEEP_INTERVAL_S)
+    def _handle_call_timeout(self, call: Call) -> None:
+        if call.stage is PAUSED and self.now < call.send_by:
+            self._move(call, READY)
+        else:
+            self._give_up(call, _LEADER_CHANGED if call.wake_at <= self.now else _NO_REPLY)
 
     # Replies
 
-    def _on_frame(self, link: Link, reply: Reply, fields: tuple[Any, ...]) -> None:
-        match reply:
-            case Reply.HELLO:
-                self._on_hello(link, *fields)
-            case Reply.LEADER:
-                self._on_notice(link, *fields)
-            case Reply.TOPOLOGY:
-                self._on_topology(link, wire.Topology(*fields))
-            case Reply.LEADER_V3 | Reply.PONG:
-                pass
-            case _:
-                self._on_reply(link, reply, *fields)
+    def _on_link_frame(self, link: Link, reply: Reply, fields: tuple[Any, ...]) -> None:
+        if reply is Reply.HELLO:
+            self._on_hello(link, *fields)
+        elif reply is Reply.LEADER:
+            self._on_notice(link, *fields)
+        elif reply is Reply.TOPOLOGY:
+            self._on_topology(link, wire.Topology(*fields))
 
     def _on_reply(self, link: Link, reply: Reply, request_id: int, *fields: Any) -> None:
-        request = link.requests.get(request_id)
+        request = link.requests.pop(request_id, None)
         if not request or reply not in request.call.replies:
             raise ProtocolError(f"an unexpected {reply.name} reply to request {request_id}")
         link.backoff_s = limits.RECONNECT_MIN_S
-        if reply is Reply.QUEUED:
-            self._on_queued(request, *fields)
-            return
-        del link.requests[request_id]
-        if reply is Reply.ACQUIRED:
+        if reply in _CONFIRMATIONS:
+            if request.call.stage is not ENDED:
+                self._end(request.call)
+        elif reply is _ACQUIRED:
             self._on_grant(link, request, *fields)
-        elif reply not in (Reply.RELEASED, Reply.SET_RELEASED, Reply.CANCELLED):
+        else:
             self._on_failure(link, request, reply, *fields)
-        elif request.call.stage is not Stage.ENDED:
-            self._end(request.call)
 
-    def _on_queued(self, request: Request, sequence: bytes, ahead: int, wait_ms: int) -> None:
-        call = request.call
-        assert isinstance(call, Acquire)
-        if call.attempt == request.attempt and call.stage is not Stage.ENDED:
-            if call.sequence == wire.NO_SEQUENCE:
-                call.sequence = sequence
-            call.pause_s = limits.RETRY_MIN_S
-            wait = None if wait_ms == wire.WAIT_UNKNOWN else wait_ms / 1000
-            call.report(QueuePosition(ahead, wait))
+    def _on_queued(
+        self, link: Link, request_id: int, sequence: bytes, ahead: int, wait_ms: int
+    ) -> None:
+        """Only record the position: a server may send thousands of these a second."""
+        request = link.requests.get(request_id)
+        if not request or not isinstance(call := request.call, Acquire):
+            raise ProtocolError(f"an unexpected QUEUED reply to request {request_id}")
+        link.backoff_s = limits.RECONNECT_MIN_S
+        if call.attempt != request.attempt or call.stage is ENDED:
+            return
+        if call.sequence == wire.NO_SEQUENCE:
+            call.sequence = sequence
+        call.pause_s = limits.RETRY_MIN_S
+        call.position = ahead, wait_ms
+        if call.reports_position and not call.has_new_position:
+            call.has_new_position = True
+            self.pacer.add(call)
 
     def _on_grant(self, link: Link, request: Request, token: int, queued_ms: int) -> None:
         """The safety rule: accept a grant only for the latest attempt of a pending acquire."""
@@ -357,13 +392,12 @@ class Core:
         assert isinstance(call, Acquire)
         if token == 0:
             raise ProtocolError("a grant with token 0")
-        if call.attempt != request.attempt or call.stage is Stage.ENDED:
+        if call.attempt != request.attempt or call.stage is ENDED:
             # Release by token, because Cancel would also release a later attempt's grant.
             self.release(Release(call.keys, token))
             return
-        identity = self._config.identity
-        domain = f"cluster:{identity}" if identity else f"single:{link.topology.cluster_id.hex()}"
-        call.grant(token, domain.lower(), request.sent_at + limits.QUEUED_CREDIT * queued_ms / 1000)
+        domain = self._cluster_domain or f"single:{link.topology.cluster_id.hex()}"
+        call.grant(token, domain, request.sent_at + limits.QUEUED_CREDIT * queued_ms / 1000)
         self._unclaimed[call.id] = call
         self._end(call)
 
@@ -383,10 +417,10 @@ class Core:
             self.router.on_no_leader()
         if reply is Reply.MOVED:
             self.router.on_hint(link, self.router.check_slot(link, detail))
-        if call.attempt != request.attempt or call.stage is not Stage.SENT:
+        if call.attempt != request.attempt or call.stage is not SENT:
             return
         # The attempt is answered, so the call needs no Cancel unless it is in doubt.
-        self._move(call, Stage.PAUSED)
+        self._move(call, PAUSED)
         match call, reply:
             case _ if is_redirect:
                 call.on_leader_lost()
@@ -453,7 +487,7 @@ class Core:
             self._leave_old_leaders(leaders if router.is_cluster else [link])
         self._notices += 1
         for call in self._calls.values():
-            if call.stage is Stage.PAUSED:
+            if call.stage is PAUSED:
                 self._retry_now(call)
 
     def _leave_old_leaders(self, leaders: list[Link]) -> None:
@@ -464,4 +498,4 @@ class Core:
                 self._lose_attempt(call, _LEADER_CHANGED)
             else:
                 lost_at = min(call.wake_at, self.now + limits.OLD_LEADER_GRACE_S)
-                self._move(call, Stage.SENT, call.link, lost_at)
+                self._move(call, SENT, call.link, lost_at)

@@ -17,15 +17,16 @@ from typing import ParamSpec
 
 from . import _wire as wire
 from ._backend import Backend
-from ._calls import Acquire, Listener, Release
+from ._calls import Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._connect import Stream, connect
 from ._core import Core
 from ._errors import InvalidArgumentError, TicketingError, UnavailableError
 from ._events import log
-from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, RECONNECT_MIN_S
+from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, NEVER, RECONNECT_MIN_S, TURN_JOBS_MAX
 from ._link import Link, State
-from ._runtime import now, poll, run, sleep, socket_pair, start_thread
+from ._mailbox import run
+from ._runtime import Poller, Socket, blocking_clock, now, sleep, socket_pair, start_thread
 
 _P = ParamSpec("_P")
 
@@ -43,7 +44,10 @@ class Driver(Backend):
         self._dialing: set[Link] = set()
         self._stop_listeners: list[Listener] = []
         self._is_polling = self._is_stopped = False
+        # Whether the last turn left work, so that the next one must not wait.
+        self._is_unfinished = False
         self._wake_reader, self._wake_writer = socket_pair()
+        self._poller = Poller([self._wake_reader], [])
         try:
             start_thread(self._run)
         except RuntimeError:
@@ -53,6 +57,20 @@ class Driver(Backend):
 
     def acquire(self, call: Acquire) -> None:
         self._submit(self._core.acquire, call)
+
+    def deliver_position(self, call: Acquire, on_queued: Callable[[QueuePosition], object]) -> None:
+        if call.has_ended():
+            return
+        pacer = self._core.pacer
+        if not pacer.begin(now()):
+            self._submit(pacer.defer, call)
+            return
+        clock = blocking_clock()
+        started_at = clock()
+        try:
+            super().deliver_position(call, on_queued)
+        finally:
+            pacer.end(now(), clock() - started_at)
 
     def claim(self, call: Acquire) -> bool:
         return self._core.claim(call)
@@ -73,16 +91,29 @@ class Driver(Backend):
         return (InvalidArgumentError if router.is_refused() else UnavailableError)(router.problem())
 
     def _submit(self, command: Callable[_P, None], *args: _P.args, **kwargs: _P.kwargs) -> None:
-        """Run `command` on the I/O thread. This takes no lock, so finalizers may call it."""
-        if self.is_inherited():
-            return
+        """Run `command` on the I/O thread. This takes no lock, so finalizers may call it.
+
+        A forked child's copy has no I/O thread, so its commands never reach the server.
+        """
         self._commands.append(partial(command, *args, **kwargs))
         if self._is_stopped:
             # A stopped core only rejects calls, which is safe on any thread.
-            self._run_commands()
+            self._run_commands(len(self._commands))
         elif self._is_polling:
+            self._wake()
+
+    def _wake(self) -> None:
+        """Interrupt the poll, with one system call for all the commands until the next one."""
+        try:
+            self._is_polling = False
+            self._wake_writer.send(b"\0")
+        except OSError:
+            return
+        except BaseException:
+            # A signal may have arrived before the byte was sent.
             with suppress(OSError):
                 self._wake_writer.send(b"\0")
+            raise
 
     def _close(self, listener: Listener | None) -> None:
         self._core.close()
@@ -102,14 +133,13 @@ class Driver(Backend):
         self._close_sockets()
         _running.discard(self)
         self._is_stopped = True
-        self._run_commands()
+        self._run_commands(len(self._commands))
         for listener in self._stop_listeners:
             listener(None)
 
     def _recover(self, error: BaseException) -> None:
         """After an error such as MemoryError, any stream may have lost bytes."""
-        # The next turn must not wait, because this one is unfinished.
-        self._commands.append(lambda: None)
+        self._is_unfinished = True
         log(logging.ERROR, "the I/O thread failed; reconnecting", error)
         self._core.now = now()
         for link in self._streams:
@@ -123,20 +153,17 @@ class Driver(Backend):
         self._wake_reader.close()
 
     def _turn(self) -> None:
-        core, streams = self._core, self._streams
+        """Do a bounded amount of each kind of work, so that none can starve the others."""
+        core = self._core
         deadline, polled_at = core.next_timeout(), now()
-        readers = [self._wake_reader, *(stream.sock for stream in streams.values())]
-        writers = [stream.sock for stream in streams.values() if stream.unsent]
-        self._is_polling = True
-        ready = poll(readers, writers, polled_at if self._commands else deadline)
-        self._is_polling = False
+        ready = self._poll(min(deadline, core.pacer.next_timeout()))
         core.now = now()
         if self._wake_reader in ready:
             self._wake_reader.recv(CHUNK_BYTES)
-        for link, stream in streams.items():
+        for link, stream in self._streams.items():
             if stream.sock in ready:
                 self._read(link, stream)
-        self._run_commands()
+        self._run_commands(min(len(self._commands), TURN_JOBS_MAX))
         # Timers see the time before the poll. So wherever this process is paused, it reads what
         # has arrived before it declares a server silent.
         if deadline <= polled_at:
@@ -147,9 +174,24 @@ class Driver(Backend):
         for link in core.router.links:
             if link.state is State.CONNECTING and link not in self._dialing:
                 self._start_dial(link)
+        core.pacer.wake_slice(now())
+        self._turns += 1
 
-    def _run_commands(self) -> None:
-        for _ in range(len(self._commands)):
+    def _poll(self, deadline: float) -> list[Socket]:
+        readers, writers = [self._wake_reader], []
+        for stream in self._streams.values():
+            readers.append(stream.sock)
+            if stream.unsent:
+                writers.append(stream.sock)
+        if readers != self._poller.readers or writers != self._poller.writers:
+            self._poller = Poller(readers, writers)
+        self._is_polling = True
+        ready = self._poller.wait(-NEVER if self._commands or self._is_unfinished else deadline)
+        self._is_polling = self._is_unfinished = False
+        return ready
+
+    def _run_commands(self, count: int) -> None:
+        for _ in range(count):
             try:
                 command = self._commands.popleft()
             except IndexError:
@@ -159,20 +201,19 @@ class Driver(Backend):
     def _read(self, link: Link, stream: Stream) -> None:
         try:
             if data := stream.receive():
-                self._core.received(link, data)
+                self._core.received(link, data, stream.has_backlog)
         except OSError as error:
             self._core.disconnected(link, error)
 
     def _flush(self) -> None:
-        has_progress = True
-        while has_progress:
-            self._core.now = now()
-            self._core.transmit()
-            has_progress = any([self._write(*pair) for pair in self._streams.items()])
+        self._core.now = now()
+        has_more = self._core.transmit()
+        for link, stream in self._streams.items():
+            if (link.output or stream.unsent) and link.is_open() and self._write(link, stream):
+                self._is_unfinished |= has_more or not link.is_open()
 
     def _write(self, link: Link, stream: Stream) -> bool:
-        if not (link.output or stream.unsent) or not link.is_open():
-            return False
+        """Return whether the link's output was consumed."""
         try:
             stream.send()
             if stream.unsent or not link.output:
@@ -182,6 +223,8 @@ class Driver(Backend):
         except OSError as error:
             # The server may have sent a grant before it closed the connection.
             self._read(link, stream)
+            while stream.has_backlog and link.is_open():
+                self._read(link, stream)
             self._core.disconnected(link, error)
         return True
 

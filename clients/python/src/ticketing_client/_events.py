@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any
 
 from ._limits import DISPATCHER_IDLE_S, EVENTS_MAX
-from ._runtime import EXPIRED, Lock, Mailbox, Steps, now, spawn
+from ._mailbox import EXPIRED, Mailbox, Steps
+from ._runtime import Lock, now, spawn
 
 
 @dataclass(frozen=True)
@@ -122,6 +123,7 @@ class Reporter:
     """Delivers the events of one client in one process."""
 
     def __init__(self, hook: Hook | None) -> None:
+        self.has_hook = hook is not None
         self._hook = hook
         self._dispatcher = Dispatcher("on_event")
 

@@ -31,6 +31,8 @@ IN_FLIGHT_RELEASE_RESERVE = 4_096
 EVENTS_MAX = 16_384
 # Bytes per read or write.
 CHUNK_BYTES = 64 << 10
+# Commands or timers per turn of the I/O thread, which reads and pings between turns.
+TURN_JOBS_MAX = 1_024
 
 HANDSHAKE_TIMEOUT_S = 10.0
 RECONNECT_MIN_S = 0.1
@@ -50,13 +52,35 @@ SEND_WINDOW_MIN_S = 0.25
 REPLY_GRACE_S = 0.25
 OLD_LEADER_GRACE_S = 0.25
 SWEEP_INTERVAL_S = 0.01
+# After a read that left bytes in the socket, timers wait this long for the rest of the backlog.
+CATCH_UP_S = 0.1
+# The longest that a backlog postpones a deadline.
+LAG_MAX_S = 10.0
 
-# How long a caller waits for the I/O thread beyond the call's deadline.
+# Waiters that are woken for their positions at once.
+POSITION_SLICE_MAX = 16
+# The time charged for waking one of them, and the longest wait for the slice to be noticed.
+POSITION_COST_S = 0.0001
+POSITION_NOTICE_S = 0.1
+# The share of the time that `on_queued` gets. A client is busy for `BUSY_S` after an acquire ends.
+CALLBACK_SHARE_BUSY = 0.2
+CALLBACK_SHARE_IDLE = 0.5
+BUSY_S = 1.0
+CALLBACK_BURST_S = 0.001
+CALLBACK_PAUSE_MAX_S = 1.0
+# The cost that is assumed until a callback has been measured.
+CALLBACK_FIRST_COST_S = 0.05
+
+# After a call's deadline, an I/O thread that finishes no turn for this long counts as stuck.
 BACKEND_GRACE_S = 1.0
 # A native wait sees neither Ctrl-C on Windows nor an exception that another thread has raised in
 # it, as Dramatiq's time limit does. So it returns to the interpreter this often.
 WAIT_SLICE_S = 0.25
+# With more waiting threads than this, the slices grow, so that their total cost does not.
+WAIT_SLICE_THREADS = 128
 POLL_S = 0.01
+# Tasks whose deadlines fall into one such interval share a timer.
+ALARM_INTERVAL_S = 1.0
 FLUSH_TIMEOUT_S = 1.0
 DISPATCHER_IDLE_S = 1.0
 

@@ -1,16 +1,14 @@
 """Reconnects and heartbeats, without I/O."""
 
 import enum
-import random
+import os
 from typing import NamedTuple
 
 from . import _limits as limits
 from ._calls import Call
 from ._errors import RefusedError
-from ._wire import PING, SLOT_UNKNOWN, Topology
-
-# Leaves the application's seeded generator alone, and differs between forked workers.
-_jitter = random.SystemRandom()
+from ._heap import Heap
+from ._wire import PING, SLOT_UNKNOWN, Decoder, Topology
 
 
 class State(enum.Enum):
@@ -46,7 +44,9 @@ class Link:
         self.state = State.DOWN
         # Every unanswered request by id, even if its call has ended or moved on.
         self.requests: dict[int, Request] = {}
-        self.input = bytearray()
+        # The ready Cancels that must use this link.
+        self.cancels = Heap()
+        self.decoder = Decoder()
         self.output = bytearray()
         self.term = 0
         # Why the last connection or attempt ended.
@@ -97,7 +97,8 @@ class Link:
         self.cause = str(error) or repr(error)
         self.is_probed = False
         self.is_refused = isinstance(error, RefusedError)
-        jitter = _jitter.uniform(0.5, 1)
+        # From 0.5 to 1. This leaves a seeded generator alone, and differs between forked workers.
+        jitter = 0.5 + os.urandom(1)[0] / 512
         if self.is_refused:
             self._retry_at = self._urgent_retry_at = now + jitter * limits.RECONNECT_MAX_S
         else:
@@ -105,5 +106,5 @@ class Link:
             self._urgent_retry_at = now + jitter * limits.RECONNECT_MIN_S
         self.backoff_s = min(2 * self.backoff_s, limits.RECONNECT_MAX_S)
         self.requests.clear()
-        self.input = bytearray()
+        self.decoder = Decoder()
         self.output = bytearray()

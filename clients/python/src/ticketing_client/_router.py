@@ -34,7 +34,7 @@ class Router:
         return None
 
     def is_refused(self) -> bool:
-        return all(link.is_refused for link in self.links)
+        return self.links[0].is_refused and all(link.is_refused for link in self.links)
 
     def problem(self) -> str:
         """Why the leader is unreachable, or "" if no connection is at fault."""

@@ -1,4 +1,4 @@
-"""Clocks, threads and waiting that work however the application has patched Python.
+"""Clocks, threads, sockets and greenlet hubs that work however the application has patched Python.
 
 gevent, eventlet and freezegun replace parts of the standard library, before or after this module
 is imported. So I/O always runs on a native thread with unpatched functions, and only a waiting
@@ -8,21 +8,18 @@ caller adapts to its runtime.
 from __future__ import annotations
 
 import _socket
-import asyncio
 import importlib.util
 import os
 import socket
 import sys
 import weakref
-from _queue import Empty, SimpleQueue
-from collections.abc import Callable, Collection, Generator
+from _queue import SimpleQueue
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from ._limits import CHUNK_BYTES, NEVER, WAIT_SLICE_S
-
-_T = TypeVar("_T")
+from ._limits import CHUNK_BYTES, NEVER
 
 
 def _unpatched(name: str) -> Any:
@@ -39,8 +36,9 @@ _main_thread = _thread.get_ident()
 
 # This clock is monotonic too. Some versions of time-machine patch `monotonic` itself, in C.
 now: Callable[[], float] = _time.perf_counter
-_MONOTONIC_OFFSET = _time.monotonic() - now() if sys.platform == "win32" else 0
+MONOTONIC_OFFSET = _time.monotonic() - now() if sys.platform == "win32" else 0
 _UNIX_OFFSET: float = _time.time() - now()
+_thread_time: Callable[[], float] = getattr(_time, "thread_time", now)
 sleep: Callable[[float], None] = _time.sleep
 # Code that holds one of these must not switch greenlets, unless all acquires are non-blocking.
 Lock, RLock = _thread.allocate_lock, _thread.RLock
@@ -49,6 +47,15 @@ Lock, RLock = _thread.allocate_lock, _thread.RLock
 def unix_time() -> float:
     """The wall clock, ignoring any change that a test makes after this module's import."""
     return now() + _UNIX_OFFSET
+
+
+def blocking_clock() -> Callable[[], float]:
+    """The clock that tells how long the current code keeps other callers from running.
+
+    A task or greenlet blocks its scheduler even while it sleeps. A thread only competes for CPU.
+    """
+    running_loop = _loaded("asyncio", "_get_running_loop")
+    return now if (running_loop and running_loop()) or current_hub() else _thread_time
 
 
 def start_thread(function: Callable[..., object], *args: object) -> None:
@@ -81,17 +88,30 @@ def socket_pair() -> list[Socket]:
     return [Socket(fileno=sock.detach()) for sock in pair]
 
 
+class Poller:
+    """Waits for a fixed set of sockets."""
+
+    def __init__(self, readers: Collection[Socket], writers: Collection[Socket]) -> None:
+        self.readers = readers
+        self.writers = writers
+        self._sockets = {sock.fileno(): sock for sock in (*readers, *writers)}
+        self._poll = _select.poll() if hasattr(_select, "poll") else None
+        if self._poll:
+            for fd, sock in self._sockets.items():
+                mask = _select.POLLIN * (sock in readers) | _select.POLLOUT * (sock in writers)
+                self._poll.register(fd, mask)
+
+    def wait(self, deadline: float) -> list[Socket]:
+        """Wait until one of the sockets is ready or has failed, and return all such sockets."""
+        timeout = None if deadline == NEVER else max(0, deadline - now())
+        if self._poll:
+            return [self._sockets[fd] for fd, _ in self._poll.poll(timeout and timeout * 1000)]
+        groups = _select.select(self.readers, self.writers, self.writers, timeout)
+        return [sock for ready in groups for sock in ready]
+
+
 def poll(readers: Collection[Socket], writers: Collection[Socket], deadline: float) -> list[Socket]:
-    """Wait until one of the sockets is ready or has failed, and return all such sockets."""
-    timeout = None if deadline == NEVER else max(0, deadline - now())
-    if not hasattr(_select, "poll"):
-        return [it for ready in _select.select(readers, writers, writers, timeout) for it in ready]
-    poller = _select.poll()
-    sockets = {sock.fileno(): sock for sock in (*readers, *writers)}
-    for fd, sock in sockets.items():
-        mask = _select.POLLIN * (sock in readers) | _select.POLLOUT * (sock in writers)
-        poller.register(fd, mask)
-    return [sockets[fd] for fd, _ in poller.poll(timeout and timeout * 1000)]
+    return Poller(readers, writers).wait(deadline)
 
 
 def _after_fork() -> None:
@@ -104,105 +124,6 @@ def _after_fork() -> None:
 _sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)
-
-
-# Waiting
-
-
-class Mailbox:
-    """A queue that any thread can fill, and one thread, greenlet or task can wait for."""
-
-    __slots__ = ("_items", "_wake")
-
-    def __init__(self) -> None:
-        # This is written in C, so a signal cannot leave it locked.
-        self._items: SimpleQueue[Any] = SimpleQueue()
-        self._wake: Callable[[], object] | None = None
-
-    def size(self) -> int:
-        return self._items.qsize()
-
-    def put(self, item: object = None) -> None:
-        self._items.put(item)
-        if wake := self._wake:
-            # The waiter's event loop may be closed.
-            with suppress(Exception):
-                wake()
-
-    def get(self, deadline: float) -> Any:
-        """Return the next item, or `EXPIRED` at the deadline.
-
-        Other greenlets or tasks always get a turn, so that a retry loop cannot starve the holder.
-        """
-        if (hub := current_hub()) and self.size():
-            hub.sleep(0)
-        while (left := deadline - now()) > 0 and not self.size():
-            if not hub:
-                with suppress(Empty):
-                    return self._items.get(timeout=min(left, WAIT_SLICE_S))
-                continue
-            woken = hub.semaphore(0)
-            self._wake = partial(hub.call_soon, woken.release)
-            if not self.size():
-                woken.acquire(timeout=left)
-        return self.take()
-
-    async def get_async(self, deadline: float) -> Any:
-        await asyncio.sleep(0)
-        loop = asyncio.get_running_loop()
-        while (left := deadline - now()) > 0 and not self.size():
-            woken = asyncio.Event()
-            self._wake = partial(loop.call_soon_threadsafe, woken.set)
-            if abs(loop.time() - now() - _MONOTONIC_OFFSET) > 1:
-                # A test has replaced the loop's clock, so its timers may never fire.
-                with suppress(RuntimeError):
-                    start_thread(_call_later, min(left, WAIT_SLICE_S), self._wake)
-            timer = loop.call_later(left, woken.set)
-            try:
-                if not self.size():
-                    await woken.wait()
-            finally:
-                timer.cancel()
-        return self.take()
-
-    def take(self) -> Any:
-        self._wake = None
-        return self._items.get() if self.size() else EXPIRED
-
-
-EXPIRED = object()
-
-# An operation for both interfaces. It yields a mailbox and a deadline, and is sent the result of
-# `get`. It is closed if the caller is interrupted or canceled.
-Steps = Generator[tuple[Mailbox, float], Any, _T]
-
-
-def run(steps: Steps[_T]) -> _T:
-    try:
-        mailbox, deadline = next(steps)
-        while True:
-            mailbox, deadline = steps.send(mailbox.get(deadline))
-    except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
-    finally:
-        steps.close()
-
-
-async def run_async(steps: Steps[_T]) -> _T:
-    try:
-        mailbox, deadline = next(steps)
-        while True:
-            mailbox, deadline = steps.send(await mailbox.get_async(deadline))
-    except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
-    finally:
-        steps.close()
-
-
-def _call_later(seconds: float, wake: Callable[[], object]) -> None:
-    sleep(seconds)
-    with suppress(RuntimeError):
-        wake()
 
 
 # Greenlets
@@ -223,7 +144,7 @@ _main_hubs: dict[int, Hub] = {}
 
 def current_hub() -> Hub | None:
     """Return the scheduler that a native wait on this thread would block."""
-    if not (getcurrent := _loaded("greenlet", "getcurrent")):
+    if "greenlet" not in sys.modules or not (getcurrent := _loaded("greenlet", "getcurrent")):
         return None
     is_main, current = _thread.get_ident() == _main_thread, getcurrent()
     if not is_main and current.parent is None:

@@ -1,7 +1,8 @@
 """The frames of `docs/reference/client-protocol.md`."""
 
 import enum
-from struct import Struct, pack
+from collections.abc import Iterator
+from struct import Struct
 from typing import Any, NamedTuple
 
 from ._arguments import is_reason
@@ -17,6 +18,11 @@ ERROR_CODES = range(1, 9)
 NOT_SERVING, NO_LEADER, _OTHER_KEYS, _PERMISSION_DENIED = 3, 4, 6, 8
 
 _HEADER = Struct(">cH")
+
+# The fixed fields of the requests.
+ACQUIRE = Struct(">QQI16sIB")
+RELEASE = CANCEL = Struct(">QQ")
+DISMISS = Struct(">QQHHB")
 
 
 class Reply(enum.Enum):
@@ -49,6 +55,12 @@ _TAIL_MAX = {
     Reply.DISMISSED: REASON_MAX_BYTES,
     Reply.TOPOLOGY: (1 + SLOTS_MAX) * (2 + ADDRESS_MAX_BYTES),
 }
+# The replies without a variable part, by their whole header.
+_FIXED_REPLIES = {
+    _HEADER.pack(opcode, body.size): (reply, body)
+    for opcode, (reply, body) in _REPLIES.items()
+    if reply not in _TAIL_MAX
+}
 
 
 class Topology(NamedTuple):
@@ -75,30 +87,45 @@ def frame(opcode: bytes, body: bytes) -> bytes:
     return _HEADER.pack(opcode, len(body)) + body
 
 
-def request(opcode: bytes, layout: str, *fields: int | bytes, keys: bytes) -> bytes:
-    return frame(opcode, pack(layout, *fields) + keys)
+class Decoder:
+    """Splits the bytes of one connection into replies."""
+
+    def __init__(self) -> None:
+        self._incomplete = b""
+
+    def feed(self, data: bytes) -> Iterator[tuple[Reply, tuple[Any, ...]]]:
+        """Yield the type and the fields of each frame that `data` completes."""
+        data = self._incomplete + data
+        start, size, header_size = 0, len(data), _HEADER.size
+        while (body_start := start + header_size) <= size:
+            header = data[start:body_start]
+            if fixed := _FIXED_REPLIES.get(header):
+                reply, body = fixed
+                if (end := body_start + body.size) > size:
+                    break
+                yield reply, body.unpack_from(data, body_start)
+            else:
+                reply, body, length = _parse_header(header)
+                if (end := body_start + length) > size:
+                    break
+                tail = _parse_tail(reply, data[body_start + body.size : end])
+                yield reply, body.unpack_from(data, body_start) + tail
+            start = end
+        self._incomplete = data[start:]
 
 
-def take_reply(buffer: bytearray) -> tuple[Reply, tuple[Any, ...]] | None:
-    """Remove the first frame from `buffer` if it is complete, and return its type and fields."""
-    if len(buffer) < _HEADER.size:
-        return None
-    opcode, length = _HEADER.unpack_from(buffer)
+def _parse_header(header: bytes) -> tuple[Reply, Struct, int]:
+    opcode, length = _HEADER.unpack(header)
     if opcode not in _REPLIES:
         raise ProtocolError(f"unknown opcode 0x{opcode.hex()}")
     reply, body = _REPLIES[opcode]
     if not 0 <= length - body.size <= _TAIL_MAX.get(reply, 0):
         raise ProtocolError(f"a {reply.name} reply of {length} bytes")
-    if len(buffer) < _HEADER.size + length:
-        return None
-    fields = body.unpack_from(buffer, _HEADER.size)
-    tail = bytes(buffer[_HEADER.size + body.size : _HEADER.size + length])
-    del buffer[: _HEADER.size + length]
-    if reply is Reply.DISMISSED:
-        fields += (_parse_reason(tail),)
-    elif reply is Reply.TOPOLOGY:
-        fields += _parse_addresses(tail)
-    return reply, fields
+    return reply, body, length
+
+
+def _parse_tail(reply: Reply, tail: bytes) -> tuple[Any, ...]:
+    return (_parse_reason(tail),) if reply is Reply.DISMISSED else _parse_addresses(tail)
 
 
 def _parse_reason(data: bytes) -> str:

@@ -17,7 +17,8 @@ from ._arguments import SHARED, Dismissal, Duration, Keys, KeysLike, Permits, Sh
 from ._blocking import Client, Ticket
 from ._calls import Acquire, QueuePosition
 from ._errors import InvalidArgumentError, LeaseTooShortError, LockLostError, TicketingError
-from ._runtime import now, run
+from ._mailbox import run
+from ._runtime import now
 
 __all__ = ["RolledBackError", "TransactionLock", "gated_atomic", "lock_for_transaction"]
 

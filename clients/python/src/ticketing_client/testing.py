@@ -17,7 +17,7 @@ from ._arguments import SHARED, Dismissal, Keys
 from ._async import AsyncClient
 from ._backend import Backend
 from ._blocking import Client
-from ._calls import Acquire, Listener, QueuePosition, Release
+from ._calls import POSITION, Acquire, Listener, Release
 from ._config import Config
 from ._errors import (
     ClosedError,
@@ -32,6 +32,7 @@ from ._errors import (
 from ._events import Hook
 from ._limits import NEVER, POLL_S
 from ._runtime import RLock, now, sleep, start_thread, unix_time
+from ._wire import WAIT_UNKNOWN
 
 __all__ = ["Fake"]
 
@@ -88,10 +89,11 @@ class _Key:
     first_wait_at: float = NEVER
     grants: int = 0
 
-    def position(self, call: Acquire) -> QueuePosition:
+    def position(self, call: Acquire) -> tuple[int, int]:
         ahead = self.waiters.index(call)
-        wait = (now() - self.first_wait_at) * (ahead + 1) / self.grants if self.grants else None
-        return QueuePosition(ahead, wait)
+        if not self.grants:
+            return ahead, WAIT_UNKNOWN
+        return ahead, round(1000 * (now() - self.first_wait_at) * (ahead + 1) / self.grants)
 
     def admits(self, mode: int) -> bool:
         return all(it == SHARED or it > len(self.holders) for it in (mode, *self.holders.values()))
@@ -178,8 +180,9 @@ class _Table:
     def _report_position(self, call: Acquire) -> None:
         if call.reports_position and call in self._waiting:
             position = self._keys[self._waiting[call]].position(call)
-            if not call.position or call.position.ahead != position.ahead:
-                call.report(position)
+            if not call.position or call.position[0] != position[0]:
+                call.position = position
+                call.notify(POSITION)
             self._watchers.append((now() + _POSITION_INTERVAL_S, call))
 
     def _advance(self, call: Acquire) -> None:

@@ -1,0 +1,94 @@
+"""Waiting for the I/O thread, on a thread or greenlet. `_loop` does the same for asyncio."""
+
+from _queue import Empty, SimpleQueue
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ._limits import WAIT_SLICE_S, WAIT_SLICE_THREADS
+from ._runtime import Hub, current_hub, now
+
+_T = TypeVar("_T")
+
+EXPIRED = object()
+
+
+class Mailbox:
+    """A queue that any thread can fill, and one thread, greenlet or task can wait for."""
+
+    __slots__ = ("_items", "waiter", "wake")
+
+    def __init__(self) -> None:
+        # This is written in C, so a signal cannot leave it locked.
+        self._items: SimpleQueue[Any] = SimpleQueue()
+        # A waiting greenlet or task sets these, in this order, to have `put` call `wake(waiter)`.
+        self.waiter: Any = None
+        self.wake: Callable[[Any], object] | None = None
+
+    def size(self) -> int:
+        return self._items.qsize()
+
+    def put(self, item: object = None) -> None:
+        self._items.put(item)
+        if wake := self.wake:
+            try:
+                wake(self.waiter)
+            except Exception:
+                # The waiter's event loop is closed.
+                return
+
+    def get(self, deadline: float) -> Any:
+        """Return the next item, or `EXPIRED` at the deadline."""
+        if hub := current_hub():
+            return self._get_in_greenlet(hub, deadline)
+        try:
+            return self._items.get(True, max(0, min(deadline - now(), WAIT_SLICE_S)))
+        except Empty:
+            pass
+        return self._get_in_slices(deadline)
+
+    def take(self) -> Any:
+        self.wake = None
+        return self._items.get() if self._items.qsize() else EXPIRED
+
+    def _get_in_slices(self, deadline: float) -> Any:
+        try:
+            _long_waits.add(self)
+            while (left := deadline - now()) > 0:
+                slice_s = WAIT_SLICE_S * max(1, len(_long_waits) / WAIT_SLICE_THREADS)
+                with suppress(Empty):
+                    return self._items.get(True, min(left, slice_s))
+            return self.take()
+        finally:
+            _long_waits.discard(self)
+
+    def _get_in_greenlet(self, hub: Hub, deadline: float) -> Any:
+        """Other greenlets always get a turn, so that a retry loop cannot starve the holder."""
+        if self.size():
+            hub.sleep(0)
+        while (left := deadline - now()) > 0 and not self.size():
+            woken = hub.semaphore(0)
+            self.waiter = woken.release
+            self.wake = hub.call_soon
+            if not self.size():
+                woken.acquire(timeout=left)
+        return self.take()
+
+
+# The mailboxes for which a thread has waited longer than one slice.
+_long_waits: set[Mailbox] = set()
+
+# An operation for both interfaces. It yields a mailbox and a deadline, and is sent the result of
+# `get`. It is closed if the caller is interrupted or canceled.
+Steps = Generator[tuple[Mailbox, float], Any, _T]
+
+
+def run(steps: Steps[_T]) -> _T:
+    try:
+        mailbox, deadline = next(steps)
+        while True:
+            mailbox, deadline = steps.send(mailbox.get(deadline))
+    except StopIteration as stop:
+        return stop.value  # type: ignore[no-any-return]
+    finally:
+        steps.close()

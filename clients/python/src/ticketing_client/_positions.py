@@ -1,0 +1,85 @@
+"""Paces `on_queued` callbacks, without clocks or threads.
+
+A callback runs in its waiter's task or thread, where it competes with grants for the event loop or
+the interpreter lock. So the I/O thread wakes only a slice of the waiters at a time, in turn, and
+callbacks get only a share of the time. A waiter reads its newest position when its turn comes.
+"""
+
+from collections import OrderedDict
+
+from . import _limits as limits
+from ._calls import POSITION, Acquire
+from ._limits import NEVER
+
+
+class Pacer:
+    """Waiters call `begin` and `end` without a lock: a lost update only shifts one pause."""
+
+    def __init__(self) -> None:
+        # The waiters with an undelivered position. Deferred ones were woken during a pause.
+        self._deferred: OrderedDict[Acquire, None] = OrderedDict()
+        self._backlog: OrderedDict[Acquire, None] = OrderedDict()
+        self._slice_at = self._call_ended_at = -NEVER
+        # Until when to wait for the last slice to be noticed, which a blocked event loop delays.
+        self._unnoticed_until = -NEVER
+        # The pause that finished callbacks have earned, and the one that a running one may earn.
+        self._paused_until = self._reserved_until = -NEVER
+        self._expected_cost_s = limits.CALLBACK_FIRST_COST_S
+
+    # On the I/O thread
+
+    def add(self, call: Acquire) -> None:
+        self._backlog[call] = None
+
+    def defer(self, call: Acquire) -> None:
+        """Keep the turn of a waiter that `begin` has refused."""
+        if not call.has_ended():
+            self._deferred[call] = None
+
+    def remove(self, call: Acquire, now: float) -> None:
+        self._call_ended_at = now
+        if call.has_new_position:
+            self._deferred.pop(call, None)
+            self._backlog.pop(call, None)
+
+    def next_timeout(self) -> float:
+        return max(self._slice_at, self._paused_until) if self._backlog or self._deferred else NEVER
+
+    def wake_slice(self, now: float) -> None:
+        if now < self.next_timeout():
+            return
+        if now < max(self._unnoticed_until, self._reserved_until):
+            self._slice_at = now + limits.POLL_S
+            return
+        count = min(len(self._deferred) + len(self._backlog), limits.POSITION_SLICE_MAX)
+        self._slice_at = now + count * limits.POSITION_COST_S / self._share(now)
+        self._unnoticed_until = now + limits.POSITION_NOTICE_S
+        for _ in range(count):
+            call, _ = (self._deferred or self._backlog).popitem(last=False)
+            call.notify(POSITION)
+
+    # In a waiter's task or thread
+
+    def begin(self, now: float) -> bool:
+        """Whether a callback may start now."""
+        self._unnoticed_until = -NEVER
+        if now < max(self._paused_until, self._reserved_until):
+            return False
+        self._reserved_until = self._pause_end(now, self._expected_cost_s, -NEVER)
+        return True
+
+    def end(self, now: float, cost_s: float) -> None:
+        """Account for a callback that kept other calls from running for `cost_s`."""
+        self._paused_until = self._pause_end(now, cost_s, self._paused_until)
+        self._reserved_until = -NEVER
+        self._expected_cost_s = max(cost_s, self._expected_cost_s / 2)
+
+    def _pause_end(self, now: float, cost_s: float, previous: float) -> float:
+        """A token bucket: callbacks may run back to back until they have used up one burst."""
+        share = self._share(now)
+        start = max(previous, now - cost_s - limits.CALLBACK_BURST_S / share)
+        return min(start + cost_s / share, now + limits.CALLBACK_PAUSE_MAX_S)
+
+    def _share(self, now: float) -> float:
+        is_busy = now < self._call_ended_at + limits.BUSY_S
+        return limits.CALLBACK_SHARE_BUSY if is_busy else limits.CALLBACK_SHARE_IDLE

@@ -1,0 +1,289 @@
+"""Thousands of calls on one client, in virtual time or by counting."""
+
+import asyncio
+import struct
+import threading
+from collections import Counter
+from itertools import pairwise
+
+import pytest
+from services import poll
+
+from ticketing_client import (
+    AsyncClient,
+    Config,
+    IndeterminateError,
+    QueuePosition,
+    TimedOutError,
+)
+from ticketing_client import _limits as limits
+from ticketing_client._arguments import Keys
+from ticketing_client._calls import POSITION, Acquire, Call, Release
+from ticketing_client._core import Core
+from ticketing_client._heap import Heap
+from ticketing_client._loop import run_async
+from ticketing_client._mailbox import EXPIRED, Mailbox
+from ticketing_client._runtime import now, sleep
+from ticketing_client._wire import PING, frame
+from ticketing_client.testing import Fake
+
+KEYS = Keys("key")
+WAIT_S = 60
+DEADLINE = WAIT_S + limits.REPLY_GRACE_S
+
+
+class Crowd:
+    """A connected core with `count` sent acquires. `woken` lists those that got `POSITION`."""
+
+    def __init__(self, count):
+        self.core = Core(Config("localhost:1", resume=True), b"", print)
+        self.link = self.core.router.links[0]
+        self.woken = []
+        self.connect()
+        self.calls = [self.acquire() for _ in range(count)]
+        while self.core.transmit():
+            self.link.output.clear()
+        self.link.output.clear()
+        self._request_ids = {request.call: id for id, request in self.link.requests.items()}
+
+    def connect(self):
+        self.core.connected(self.link, 255)
+        self.core.received(self.link, frame(b"h", struct.pack(">BQB", 2, 1, 255)))
+
+    def reply(self, call, opcode, fields=b"", has_backlog=False):
+        body = struct.pack(">Q", self._request_ids[call]) + fields
+        self.core.received(self.link, frame(opcode, body), has_backlog)
+
+    def send_position(self, call, ahead, has_backlog=False):
+        self.reply(call, b"q", struct.pack(">16sII", b"sequence", ahead, 0), has_backlog)
+
+    def run_timers(self, time):
+        """The server is not silent."""
+        self.core.now = time
+        self.core.received(self.link, frame(b"p", b""))
+        self.core.handle_timeout()
+
+    def run_callbacks(self, until, cost_s, is_busy=False):
+        """Act as an event loop, and yield the start time and the call of each callback."""
+        pacer, time = self.core.pacer, self.core.now
+        while (time := max(time, pacer.next_timeout())) < until:
+            if is_busy:
+                self.core.now = time
+                self.core.abandon(self.acquire())
+            pacer.wake_slice(time)
+            while self.woken:
+                call = self.woken.pop(0)
+                if not pacer.begin(time):
+                    pacer.defer(call)
+                    continue
+                call.take_position()
+                self.core.now = time
+                yield time, call
+                time += cost_s
+                pacer.end(time, cost_s)
+
+    def acquire(self):
+        call = Acquire(KEYS, self.core.now, lease=1, wait=WAIT_S, min_work=0, dismissible=False)
+        call.reports_position = True
+        call.listeners.append(lambda event: event is POSITION and self.woken.append(call))
+        self.core.acquire(call)
+        return call
+
+
+def test_a_newer_position_replaces_an_undelivered_one():
+    crowd = Crowd(1)
+    [call] = crowd.calls
+    for ahead in (3, 2, 1):
+        crowd.send_position(call, ahead)
+    crowd.core.pacer.wake_slice(0)
+    assert crowd.woken == [call]
+    assert call.take_position() == QueuePosition(1, 0)
+    assert call.take_position() is None
+
+
+def test_grants_overtake_positions_and_end_them():
+    crowd = Crowd(100)
+    for call in crowd.calls:
+        crowd.send_position(call, 1)
+    crowd.core.pacer.wake_slice(0)
+    assert crowd.woken == crowd.calls[: limits.POSITION_SLICE_MAX]
+    for call in crowd.calls:
+        crowd.reply(call, b"a", struct.pack(">QI", 7, 0))
+        assert call.release and call.take_position() is None
+    assert crowd.core.pacer.next_timeout() == limits.NEVER
+
+
+def test_positions_do_not_pile_up_in_a_blocked_loop():
+    crowd = Crowd(1_000)
+    for call in crowd.calls:
+        crowd.send_position(call, 1)
+    while (time := max(0, crowd.core.pacer.next_timeout())) < limits.POSITION_NOTICE_S:
+        crowd.core.pacer.wake_slice(time)
+    assert len(crowd.woken) == limits.POSITION_SLICE_MAX
+
+
+@pytest.mark.parametrize("cost_s", [0.002, 0.05])
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_slow_callbacks_take_turns_and_only_their_share_of_the_time(cost_s, is_busy):
+    crowd, starts, served = Crowd(100), [], []
+    for call in crowd.calls:
+        crowd.send_position(call, 1)
+    duration_s = 1_200 * cost_s
+    for time, call in crowd.run_callbacks(duration_s, cost_s, is_busy):
+        starts.append(time)
+        served.append(call)
+        crowd.send_position(call, 1)
+    assert served[:200] == 2 * crowd.calls
+    share = limits.CALLBACK_SHARE_BUSY if is_busy else limits.CALLBACK_SHARE_IDLE
+    assert len(served) * cost_s <= 1.01 * share * duration_s
+    assert min(later - earlier for earlier, later in pairwise(starts[1:])) > 1.5 * cost_s
+
+
+def test_threads_overlap_only_callbacks_that_use_little_cpu():
+    pacer = Crowd(0).core.pacer
+    assert [pacer.begin(0), pacer.begin(0)] == [True, False]
+    for _ in range(10):
+        pacer.end(0, cost_s=0)
+    assert [pacer.begin(0), pacer.begin(0)] == [True, True]
+    pacer.end(1, cost_s=0.05)
+    assert [pacer.begin(2), pacer.begin(2)] == [True, False]
+    assert pacer.begin(2 + limits.CALLBACK_PAUSE_MAX_S), "a blocked callback stops the others"
+
+
+def test_a_reply_in_a_backlog_beats_the_deadline():
+    crowd = Crowd(2)
+    answered, unanswered = crowd.calls
+    for delay_s in range(3):
+        crowd.core.now = DEADLINE + delay_s
+        crowd.send_position(answered, 1, has_backlog=True)
+        crowd.run_timers(DEADLINE + delay_s)
+    crowd.reply(answered, b"T")
+    assert isinstance(answered.error, TimedOutError) and not unanswered.has_ended()
+    crowd.run_timers(crowd.core.now + limits.CATCH_UP_S)
+    assert isinstance(unanswered.error, IndeterminateError)
+
+
+def test_an_endless_backlog_postpones_a_deadline_only_so_long():
+    crowd = Crowd(1)
+    [call] = crowd.calls
+    time = WAIT_S
+    while not call.has_ended():
+        crowd.core.now = time = time + 0.05
+        crowd.send_position(call, 1, has_backlog=True)
+        crowd.run_timers(time)
+    assert time == pytest.approx(DEADLINE + limits.LAG_MAX_S, abs=0.1)
+
+
+def test_a_caller_waits_for_a_late_io_thread_while_that_makes_progress():
+    client = Fake().client()
+    client.ready(0)
+    backend = client._backend
+    steps = backend.receive(Mailbox(), deadline=0)
+    next(steps)
+    for _ in range(5):
+        backend._turns += 1
+        steps.send(EXPIRED)
+    with pytest.raises(StopIteration):
+        steps.send(EXPIRED)
+
+
+def test_resumes_leave_in_order_and_in_chunks_that_releases_and_pings_overtake():
+    crowd = Crowd(3_000)
+    crowd.core.disconnected(crowd.link, ConnectionError())
+    crowd.connect()
+    assert crowd.core.transmit()
+    attempts = [call.attempt for call in crowd.calls]
+    assert attempts == sorted(attempts, reverse=True) and set(attempts) == {1, 2}
+    crowd.link.output.clear()
+    crowd.core.release(Release(KEYS, 7))
+    crowd.run_timers(limits.PING_INTERVAL_S)
+    crowd.core.transmit()
+    assert crowd.link.output.startswith(PING + b"R")
+
+
+def test_a_resume_that_is_too_late_is_canceled_at_once():
+    crowd = Crowd(1)
+    crowd.core.disconnected(crowd.link, ConnectionError())
+    crowd.core.now = WAIT_S
+    crowd.connect()
+    crowd.core.transmit()
+    assert crowd.link.output.startswith(b"c")
+
+
+def test_a_timer_looks_only_at_its_own_call(monkeypatch):
+    crowd, checks = Crowd(0), Counter()
+    for number in range(1, 101):
+        crowd.core.now = number / 10
+        crowd.acquire()
+    timeout = Call.timeout
+    monkeypatch.setattr(Call, "timeout", lambda call: checks.update([call]) or timeout(call))
+    for number in range(1, 102):
+        crowd.run_timers(WAIT_S + number / 10)
+    assert len(checks) == 100 and all(call.has_ended() for call in checks)
+    assert max(checks.values()) <= 2
+
+
+def test_a_heap_forgets_discarded_calls():
+    heap = Heap()
+    heap.push(0, 5)
+    for call_id in range(1, 10_000):
+        heap.push(call_id, 6)
+        heap.discard(call_id)
+    heap.push(1, 9)
+    heap.push(1, 4)
+    assert len(heap._entries) < 1_000
+    assert [heap.pop(), heap.pop(), heap.lowest_rank()] == [1, 0, limits.NEVER]
+
+
+def test_tasks_share_wakeups_and_timers():
+    def wait(mailbox, deadline):
+        return (yield mailbox, deadline)
+
+    def fill():
+        for number, mailbox in enumerate(mailboxes):
+            mailbox.put(number)
+
+    async def scenario():
+        loop, deadline = asyncio.get_running_loop(), now() + WAIT_S
+        for name in ("call_at", "call_soon_threadsafe"):
+            setattr(loop, name, counted(name, getattr(loop, name)))
+        results = asyncio.gather(*(run_async(wait(mailbox, deadline)) for mailbox in mailboxes))
+        await asyncio.sleep(0)
+        filler = threading.Thread(target=fill)
+        filler.start()
+        filler.join()
+        assert await results == list(range(len(mailboxes)))
+        assert calls == {"call_at": 1, "call_soon_threadsafe": 1}
+
+    def counted(name, function):
+        return lambda *args, **kwargs: calls.update([name]) or function(*args, **kwargs)
+
+    mailboxes, calls = [Mailbox() for _ in range(1_000)], Counter()
+    asyncio.run(scenario())
+
+
+def test_a_grant_does_not_wait_for_the_callbacks_of_other_tasks(config, client, key):
+    def on_queued(_):
+        """The first one blocks the loop until the grant has arrived."""
+        callbacks.append(None)
+        if len(callbacks) == 1:
+            holder.release()
+            poll(lambda: aclient._backend._core._unclaimed or None)
+        sleep(2 * limits.CALLBACK_BURST_S)
+
+    async def scenario():
+        async with aclient:
+            await aclient.ready(60)
+            first = aclient.acquire(key, lease=250, wait=60)
+            others = [
+                aclient.acquire(key, lease=250, wait=60, on_queued=on_queued) for _ in range(200)
+            ]
+            tasks = list(map(asyncio.create_task, [first, *others]))
+            async with await tasks[0]:
+                assert len(callbacks) <= 3
+                for task in tasks:
+                    task.cancel()
+
+    aclient, callbacks = AsyncClient(config), []
+    holder = client.acquire(key, lease=250)
+    asyncio.run(scenario())
