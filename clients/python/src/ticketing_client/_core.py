@@ -27,7 +27,7 @@ from ._errors import (
 from ._events import Connected, Disconnected, Hook, log
 from ._heap import Heap
 from ._limits import NEVER
-from ._link import Link, Request, State
+from ._link import CONNECTING, DOWN, NEGOTIATING, UP, Link, Request
 from ._positions import Pacer
 from ._router import Router
 from ._timers import Timers
@@ -117,21 +117,21 @@ class Core:
         for call in list(self._calls.values()):
             self._give_up(call, _CLOSED)
         for link in self.router.links:
-            if link.state is State.UP:
+            if link.state is UP:
                 self._report(Disconnected(link.address, _CLOSED))
 
     # Inputs from the driver
 
     def connected(self, link: Link, slot: int) -> None:
-        link.state, link.slot = State.NEGOTIATING, slot
+        link.state, link.slot = NEGOTIATING, slot
         link.is_refused = False
         link.silent_since = self.now
         link.output += self._hello
 
     def disconnected(self, link: Link, error: BaseException) -> None:
-        if link.state is State.DOWN:
+        if link.state is DOWN:
             return
-        was_up, previous = link.state is State.UP, link.cause
+        was_up, previous = link.state is UP, link.cause
         link.go_down(self.now, error)
         if was_up or link.cause != previous:
             log(logging.INFO if link.is_drained() else logging.WARNING, link.problem)
@@ -201,8 +201,8 @@ class Core:
     def _handle_link_timeout(self, link: Link) -> None:
         if link.requests and self.now >= link.silent_since + 2 * limits.PING_INTERVAL_S:
             self._probe_idle_links(link.silent_since)
-        if link.state is State.DOWN:
-            link.state = State.CONNECTING
+        if link.state is DOWN:
+            link.state = CONNECTING
         elif link.is_drained():
             self.disconnected(link, ConnectionError("the connection is no longer needed"))
         elif self.now >= link.silent_since + self._config._silence_s:
@@ -214,7 +214,7 @@ class Core:
         """A NAT may have dropped them too. They share the deadline, but get half the timeout."""
         since = max(silent_since, self.now - self._config._silence_s / 2)
         for link in self.router.links:
-            if link.state is State.UP and not link.awaits_reply():
+            if link.state is UP and not link.awaits_reply():
                 link.is_probed, link.silent_since = True, max(link.silent_since, since)
                 link.ping(self.now)
 
@@ -284,7 +284,7 @@ class Core:
     def _fail_acquire(self, call: Acquire, error: TicketingError | None) -> None:
         if call.link or call.doubt:
             # On the attempt's own link, the Cancel cannot overtake the acquire.
-            is_usable = call.link and call.link.state is State.UP and call.wake_at == NEVER
+            is_usable = call.link and call.link.state is UP and call.wake_at == NEVER
             self._start_release(Cancel(call), call.link if is_usable else None)
         self._end(call, error)
 
@@ -456,11 +456,11 @@ class Core:
     # Leader changes
 
     def _on_hello(self, link: Link, version: int, term: int, slot: int) -> None:
-        if version != wire.EXTENSION_VERSION or link.state is State.UP:
+        if version != wire.EXTENSION_VERSION or link.state is UP:
             raise ProtocolError("an invalid reply to Hello")
         # Stay on the current link, because requests on a new one could overtake earlier ones.
         self.router.fallback = self.router.route() or link
-        link.state, link.up_since = State.UP, self.now
+        link.state, link.up_since = UP, self.now
         log(logging.INFO, f"{link.address}: connected")
         self._report(Connected(link.address))
         self._on_notice(link, term, slot)

@@ -24,7 +24,7 @@ from ._core import Core
 from ._errors import InvalidArgumentError, TicketingError, UnavailableError
 from ._events import log
 from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, NEVER, RECONNECT_MIN_S, TURN_JOBS_MAX
-from ._link import Link, State
+from ._link import CONNECTING, Link
 from ._mailbox import run
 from ._runtime import Poller, Socket, blocking_clock, now, sleep, socket_pair, start_thread
 
@@ -172,7 +172,7 @@ class Driver(Backend):
         self._flush()
         self._drop_closed_streams()
         for link in core.router.links:
-            if link.state is State.CONNECTING and link not in self._dialing:
+            if link.state is CONNECTING and link not in self._dialing:
                 self._start_dial(link)
         core.pacer.wake_slice(now())
         self._turns += 1

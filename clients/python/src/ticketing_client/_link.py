@@ -18,6 +18,10 @@ class State(enum.Enum):
     UP = enum.auto()
 
 
+# Before Python 3.12, looking up a member in its enum costs more than a function call.
+DOWN, CONNECTING, NEGOTIATING, UP = State
+
+
 class Request(NamedTuple):
     """One attempt of a call."""
 
@@ -41,7 +45,7 @@ class Link:
         self.is_wanted = True
         # Whether the server owes a Pong, although no request may be outstanding.
         self.is_probed = False
-        self.state = State.DOWN
+        self.state: State = DOWN
         # Every unanswered request by id, even if its call has ended or moved on.
         self.requests: dict[int, Request] = {}
         # The ready Cancels that must use this link.
@@ -61,7 +65,7 @@ class Link:
         return f"{self.address}: {self.cause or 'not connected yet'}"
 
     def is_open(self) -> bool:
-        return self.state in (State.NEGOTIATING, State.UP)
+        return self.state in (NEGOTIATING, UP)
 
     def serves(self, slot: int | None) -> bool:
         return self.slot == slot and not self.is_replaced
@@ -86,14 +90,14 @@ class Link:
         if self.awaits_reply():
             quiet_since = max(min(self.sent_at, self.silent_since), self.pinged_at)
             return min(self.silent_since + silence_s, quiet_since + limits.PING_INTERVAL_S)
-        if self.state is State.DOWN:
+        if self.state is DOWN:
             return self._urgent_retry_at if is_urgent and self.is_wanted else self._retry_at
-        return self.silent_since + silence_s if self.state is State.NEGOTIATING else limits.NEVER
+        return self.silent_since + silence_s if self.state is NEGOTIATING else limits.NEVER
 
     def go_down(self, now: float, error: BaseException) -> None:
-        if self.state is State.UP and now >= self.up_since + limits.RECONNECT_MAX_S:
+        if self.state is UP and now >= self.up_since + limits.RECONNECT_MAX_S:
             self.backoff_s = limits.RECONNECT_MIN_S
-        self.state = State.DOWN
+        self.state = DOWN
         self.cause = str(error) or repr(error)
         self.is_probed = False
         self.is_refused = isinstance(error, RefusedError)

@@ -3,7 +3,7 @@
 from . import _limits as limits
 from ._config import Config
 from ._errors import ProtocolError
-from ._link import Link, State
+from ._link import DOWN, NEGOTIATING, UP, Link
 from ._wire import SLOT_UNKNOWN
 
 
@@ -29,7 +29,7 @@ class Router:
     def link_of(self, slot: int | None) -> Link | None:
         """The link that is up and serves `slot`, preferring a seed."""
         for link in self.links:
-            if link.serves(slot) and link.state is State.UP:
+            if link.serves(slot) and link.state is UP:
                 return link
         return None
 
@@ -44,7 +44,7 @@ class Router:
             return "; ".join(dict.fromkeys(link.problem for link in links))
         if slot is None or self.link_of(slot):
             return ""
-        down = [link for link in self.links if link.state is not State.UP]
+        down = [link for link in self.links if link.state is not UP]
         tried = [link for link in down if link.address == self._advertised.get(slot)]
         tried += [link for link in down if link.serves(slot)]
         if tried:
@@ -76,7 +76,7 @@ class Router:
         """Servers that lost their state come back with lower terms."""
         self.term = 0
         for link in self.links:
-            if link.state is not State.NEGOTIATING:
+            if link.state is not NEGOTIATING:
                 link.topology = link.topology._replace(addresses=())
 
     def discover(self, now: float) -> None:
@@ -91,9 +91,9 @@ class Router:
         is_complete = bool(self._advertised) and all(map(self.link_of, range(slots)))
         for link in self.links:
             link.is_wanted = not is_complete if link.is_seed else link.address in wanted
-        self.links = [it for it in self.links if not (it.is_drained() and it.state is State.DOWN)]
+        self.links = [it for it in self.links if not (it.is_drained() and it.state is DOWN)]
         # A seed that is still on its first attempt may turn out to serve the slot.
-        is_undecided = any(it.state is not State.UP and not it.cause for it in self._seeds)
+        is_undecided = any(it.state is not UP and not it.cause for it in self._seeds)
         for address in wanted:
             is_full = len(self.links) >= len(self._seeds) + limits.DISCOVERED_LINKS_MAX
             if not is_full and all(link.address != address for link in self.links):
@@ -103,7 +103,7 @@ class Router:
         """Believe the best-informed server about each slot. A replaced node may not know it is."""
         claims = [
             (
-                (link.term, link.topology.config_index, link.state is State.UP),
+                (link.term, link.topology.config_index, link.state is UP),
                 address == link.topology.own_address,
                 slot,
                 address,
@@ -121,6 +121,6 @@ class Router:
         links = self.links
         index = links.index(start) + skip if start in links else 0
         for link in links[index:] + links[:index]:
-            if link.state is State.UP:
+            if link.state is UP:
                 return link
         return None
