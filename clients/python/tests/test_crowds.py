@@ -18,14 +18,14 @@ from ticketing_client import (
 )
 from ticketing_client import _limits as limits
 from ticketing_client._arguments import Keys
+from ticketing_client._backend import receive
 from ticketing_client._calls import POSITION, Acquire, Call, Release
 from ticketing_client._core import Core
 from ticketing_client._heap import Heap
 from ticketing_client._loop import run_async
-from ticketing_client._mailbox import EXPIRED, Mailbox
+from ticketing_client._mailbox import Mailbox
 from ticketing_client._runtime import now, sleep
 from ticketing_client._wire import PING, frame
-from ticketing_client.testing import Fake
 
 KEYS = Keys("key")
 WAIT_S = 60
@@ -73,7 +73,7 @@ class Crowd:
             pacer.wake_slice(time)
             while self.woken:
                 call = self.woken.pop(0)
-                if not pacer.begin(time):
+                if not pacer.begin(time, call.woken_at):
                     pacer.defer(call)
                     continue
                 call.take_position()
@@ -122,7 +122,17 @@ def test_positions_do_not_pile_up_in_a_blocked_loop():
     assert len(crowd.woken) == limits.POSITION_SLICE_MAX
 
 
-@pytest.mark.parametrize("cost_s", [0.002, 0.05])
+def test_a_slice_that_was_slow_to_wake_delays_the_next():
+    crowd = Crowd(100)
+    for call in crowd.calls:
+        crowd.send_position(call, 1)
+    pacer = crowd.core.pacer
+    pacer.wake_slice(0)
+    assert pacer.begin(0.08, crowd.woken[0].woken_at)
+    assert pacer.next_timeout() == 0.08 / limits.CALLBACK_SHARE_IDLE
+
+
+@pytest.mark.parametrize("cost_s", [0.005, 0.05])
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_slow_callbacks_take_turns_and_only_their_share_of_the_time(cost_s, is_busy):
     crowd, starts, served = Crowd(100), [], []
@@ -140,14 +150,17 @@ def test_slow_callbacks_take_turns_and_only_their_share_of_the_time(cost_s, is_b
 
 
 def test_threads_overlap_only_callbacks_that_use_little_cpu():
+    def begin(time):
+        return pacer.begin(time, woken_at=time)
+
     pacer = Crowd(0).core.pacer
-    assert [pacer.begin(0), pacer.begin(0)] == [True, False]
+    assert [begin(0), begin(0)] == [True, False]
     for _ in range(10):
         pacer.end(0, cost_s=0)
-    assert [pacer.begin(0), pacer.begin(0)] == [True, True]
+    assert [begin(0), begin(0)] == [True, True]
     pacer.end(1, cost_s=0.05)
-    assert [pacer.begin(2), pacer.begin(2)] == [True, False]
-    assert pacer.begin(2 + limits.CALLBACK_PAUSE_MAX_S), "a blocked callback stops the others"
+    assert [begin(2), begin(2)] == [True, False]
+    assert begin(2 + limits.CALLBACK_PAUSE_MAX_S), "a blocked callback stops the others"
 
 
 def test_a_reply_in_a_backlog_beats_the_deadline():
@@ -174,17 +187,9 @@ def test_an_endless_backlog_postpones_a_deadline_only_so_long():
     assert time == pytest.approx(DEADLINE + limits.LAG_MAX_S, abs=0.1)
 
 
-def test_a_caller_waits_for_a_late_io_thread_while_that_makes_progress():
-    client = Fake().client()
-    client.ready(0)
-    backend = client._backend
-    steps = backend.receive(Mailbox(), deadline=0)
-    next(steps)
-    for _ in range(5):
-        backend._turns += 1
-        steps.send(EXPIRED)
-    with pytest.raises(StopIteration):
-        steps.send(EXPIRED)
+def test_a_caller_outwaits_the_longest_postponement():
+    _, wait_until = next(receive(Mailbox(), DEADLINE))
+    assert wait_until >= DEADLINE + limits.LAG_MAX_S
 
 
 def test_resumes_leave_in_order_and_in_chunks_that_releases_and_pings_overtake():

@@ -20,8 +20,6 @@ class Backend(ABC):
     def __init__(self, config: Config) -> None:
         self.report = Reporter(config.on_event)
         self._pid = os.getpid()
-        # Rises while the backend makes progress.
-        self._turns = 0
 
     def is_inherited(self) -> bool:
         """Whether this is a forked child's copy, which must not touch its parent's locks."""
@@ -31,20 +29,8 @@ class Backend(ABC):
         if not self.is_inherited():
             stopped = Mailbox()
             self.close(stopped.put)
-            yield from self.receive(stopped, now() + limits.RELEASE_TIMEOUT_S)
+            yield from receive(stopped, now() + limits.RELEASE_TIMEOUT_S)
             yield from self.report.flush(now() + limits.FLUSH_TIMEOUT_S)
-
-    def receive(self, mailbox: Mailbox, deadline: float) -> Steps[Any]:
-        """Wait for a result that is due by `deadline`. `EXPIRED` means a stuck backend."""
-        if (result := (yield mailbox, deadline)) is not EXPIRED:
-            return result
-        # These count from now, because the whole process may have been paused.
-        give_up_at = now() + limits.LAG_MAX_S + limits.BACKEND_GRACE_S
-        while True:
-            turns = self._turns
-            result = yield mailbox, now() + limits.BACKEND_GRACE_S
-            if result is not EXPIRED or turns == self._turns or now() >= give_up_at:
-                return result
 
     def deliver_position(self, call: Acquire, on_queued: Callable[[QueuePosition], object]) -> None:
         """Run the callback of a waiter that has received `POSITION`, in its task or thread."""
@@ -72,3 +58,12 @@ class Backend(ABC):
     @abstractmethod
     def connection_error(self) -> TicketingError | None:
         """Why no server is connected."""
+
+
+def receive(mailbox: Mailbox, deadline: float) -> Steps[Any]:
+    """Wait for a result that the backend owes by `deadline`. `EXPIRED` means that it is stuck."""
+    result = yield mailbox, deadline + limits.BACKEND_GRACE_S
+    if result is EXPIRED:
+        # This counts from now, because the whole process may have been paused.
+        result = yield mailbox, now() + limits.BACKEND_GRACE_S
+    return result

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from . import _limits as limits
 from ._arguments import Dismissal, Duration, Keys, KeysLike, check_callback, check_integer, seconds
-from ._backend import Backend
+from ._backend import Backend, receive
 from ._calls import POSITION, Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._driver import Driver
@@ -60,7 +60,7 @@ class BaseClient:
         try:
             backend = yield from self._start(call.send_by)
             backend.acquire(call)
-            while (event := (yield from backend.receive(events, call.reply_by))) is POSITION:
+            while (event := (yield from receive(events, call.reply_by))) is POSITION:
                 assert on_queued is not None
                 backend.deliver_position(call, on_queued)
             if event is EXPIRED:
@@ -266,7 +266,7 @@ class _Hold:
 def _await_release(backend: Backend, call: Release, deadline: float) -> Steps[bool]:
     done = Mailbox()
     backend.release(call, done.put)
-    if (yield from backend.receive(done, deadline)) is EXPIRED:
+    if (yield from receive(done, deadline)) is EXPIRED:
         raise UnconfirmedReleaseError(_STUCK)
     if call.error:
         raise call.error

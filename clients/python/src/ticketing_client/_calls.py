@@ -138,6 +138,7 @@ class Acquire(Call):
         # flag, so whoever sets it must see to it that the waiter gets `POSITION`.
         self.position: tuple[int, int] | None = None
         self.has_new_position = False
+        self.woken_at = now
         self._taken_position: tuple[int, int] | None = None
         self.valid_until = 0.0
         self.domain = ""

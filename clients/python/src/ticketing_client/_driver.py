@@ -62,7 +62,7 @@ class Driver(Backend):
         if call.has_ended():
             return
         pacer = self._core.pacer
-        if not pacer.begin(now()):
+        if not pacer.begin(now(), call.woken_at):
             self._submit(pacer.defer, call)
             return
         clock = blocking_clock()
@@ -175,7 +175,6 @@ class Driver(Backend):
             if link.state is CONNECTING and link not in self._dialing:
                 self._start_dial(link)
         core.pacer.wake_slice(now())
-        self._turns += 1
 
     def _poll(self, deadline: float) -> list[Socket]:
         readers, writers = [self._wake_reader], []

@@ -59,7 +59,7 @@ LAG_MAX_S = 10.0
 
 # Waiters that are woken for their positions at once.
 POSITION_SLICE_MAX = 16
-# The time charged for waking one of them, and the longest wait for the slice to be noticed.
+# The least time charged for waking one of them, and the longest wait for the slice to be noticed.
 POSITION_COST_S = 0.0001
 POSITION_NOTICE_S = 0.1
 # The share of the time that `on_queued` gets. A client is busy for `BUSY_S` after an acquire ends.
@@ -71,8 +71,9 @@ CALLBACK_PAUSE_MAX_S = 1.0
 # The cost that is assumed until a callback has been measured.
 CALLBACK_FIRST_COST_S = 0.05
 
-# After a call's deadline, an I/O thread that finishes no turn for this long counts as stuck.
-BACKEND_GRACE_S = 1.0
+# A caller waits twice this long for the I/O thread beyond the call's deadline. That thread may be
+# reading a backlog, or compete with thousands of others for the interpreter lock.
+BACKEND_GRACE_S = LAG_MAX_S
 # A native wait sees neither Ctrl-C on Windows nor an exception that another thread has raised in
 # it, as Dramatiq's time limit does. So it returns to the interpreter this often.
 WAIT_SLICE_S = 0.25

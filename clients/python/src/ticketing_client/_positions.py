@@ -56,13 +56,17 @@ class Pacer:
         self._unnoticed_until = now + limits.POSITION_NOTICE_S
         for _ in range(count):
             call, _ = (self._deferred or self._backlog).popitem(last=False)
+            call.woken_at = now
             call.notify(POSITION)
 
     # In a waiter's task or thread
 
-    def begin(self, now: float) -> bool:
-        """Whether a callback may start now."""
+    def begin(self, now: float, woken_at: float) -> bool:
+        """Whether the callback of a woken waiter may start now."""
         self._unnoticed_until = -NEVER
+        # Waking costs more than most callbacks, so a process that is short of CPU wakes fewer.
+        slice_at = woken_at + (now - woken_at) / self._share(now)
+        self._slice_at = max(self._slice_at, min(slice_at, now + limits.CALLBACK_PAUSE_MAX_S))
         if now < max(self._paused_until, self._reserved_until):
             return False
         self._reserved_until = self._pause_end(now, self._expected_cost_s, -NEVER)
