@@ -1,10 +1,12 @@
 """Thousands of calls on one client, in virtual time or by counting."""
 
 import asyncio
+import importlib.util
 import struct
 import threading
 from collections import Counter
 from itertools import pairwise
+from queue import SimpleQueue
 
 import pytest
 from services import poll
@@ -15,6 +17,7 @@ from ticketing_client import (
     IndeterminateError,
     QueuePosition,
     TimedOutError,
+    _threads,
 )
 from ticketing_client import _limits as limits
 from ticketing_client._arguments import Keys
@@ -265,6 +268,20 @@ def test_tasks_share_wakeups_and_timers():
 
     mailboxes, calls = [Mailbox() for _ in range(1_000)], Counter()
     asyncio.run(scenario())
+
+
+def test_threads_wake_a_few_at_a_time():
+    # The module's own state belongs to the threads of other tests.
+    threads = importlib.util.module_from_spec(_threads.__spec__)
+    _threads.__spec__.loader.exec_module(threads)
+    signals = {number: SimpleQueue() for number in range(100)}
+    threads._parked.update(signals)
+    for thread in signals:
+        threads.unpark(thread)
+    for ran, thread in enumerate(signals):
+        woken = sum(signal.qsize() for signal in signals.values())
+        assert woken == min(ran + limits.WAKING_THREADS_MAX, len(signals))
+        threads.park(thread, is_ready=lambda: True, timeout=0)
 
 
 def test_a_grant_does_not_wait_for_the_callbacks_of_other_tasks(config, client, key):

@@ -79,6 +79,8 @@ BACKEND_GRACE_S = LAG_MAX_S
 WAIT_SLICE_S = 0.25
 # With more waiting threads than this, the slices grow, so that their total cost does not.
 WAIT_SLICE_THREADS = 128
+# Threads that were woken, but do not have the interpreter lock yet.
+WAKING_THREADS_MAX = 8
 POLL_S = 0.01
 # Tasks whose deadlines fall into one such interval share a timer.
 ALARM_INTERVAL_S = 1.0

@@ -1,12 +1,11 @@
 """Waiting for the I/O thread, on a thread or greenlet. `_loop` does the same for asyncio."""
 
-from _queue import Empty, SimpleQueue
+from _queue import SimpleQueue
 from collections.abc import Callable, Generator
-from contextlib import suppress
 from typing import Any, TypeVar
 
-from ._limits import WAIT_SLICE_S, WAIT_SLICE_THREADS
-from ._runtime import Hub, current_hub, now
+from ._runtime import Hub, current_hub, now, thread_id
+from ._threads import park, unpark
 
 _T = TypeVar("_T")
 
@@ -21,7 +20,7 @@ class Mailbox:
     def __init__(self) -> None:
         # This is written in C, so a signal cannot leave it locked.
         self._items: SimpleQueue[Any] = SimpleQueue()
-        # A waiting greenlet or task sets these, in this order, to have `put` call `wake(waiter)`.
+        # A waiter sets these, in this order, to have `put` call `wake(waiter)`.
         self.waiter: Any = None
         self.wake: Callable[[Any], object] | None = None
 
@@ -41,26 +40,16 @@ class Mailbox:
         """Return the next item, or `EXPIRED` at the deadline."""
         if hub := current_hub():
             return self._get_in_greenlet(hub, deadline)
-        try:
-            return self._items.get(True, max(0, min(deadline - now(), WAIT_SLICE_S)))
-        except Empty:
-            pass
-        return self._get_in_slices(deadline)
+        self.waiter = thread = thread_id()
+        self.wake = unpark
+        size = self._items.qsize
+        while not size() and (left := deadline - now()) > 0:
+            park(thread, size, left)
+        return self.take()
 
     def take(self) -> Any:
         self.wake = None
         return self._items.get() if self._items.qsize() else EXPIRED
-
-    def _get_in_slices(self, deadline: float) -> Any:
-        try:
-            _long_waits.add(self)
-            while (left := deadline - now()) > 0:
-                slice_s = WAIT_SLICE_S * max(1, len(_long_waits) / WAIT_SLICE_THREADS)
-                with suppress(Empty):
-                    return self._items.get(True, min(left, slice_s))
-            return self.take()
-        finally:
-            _long_waits.discard(self)
 
     def _get_in_greenlet(self, hub: Hub, deadline: float) -> Any:
         """Other greenlets always get a turn, so that a retry loop cannot starve the holder."""
@@ -74,9 +63,6 @@ class Mailbox:
                 woken.acquire(timeout=left)
         return self.take()
 
-
-# The mailboxes for which a thread has waited longer than one slice.
-_long_waits: set[Mailbox] = set()
 
 # An operation for both interfaces. It yields a mailbox and a deadline, and is sent the result of
 # `get`. It is closed if the caller is interrupted or canceled.

@@ -32,7 +32,8 @@ def _unpatched(name: str) -> Any:
 
 
 _select, _thread, _time = map(_unpatched, ("select", "_thread", "time"))
-_main_thread = _thread.get_ident()
+thread_id: Callable[[], int] = _thread.get_ident
+_main_thread = thread_id()
 
 # This clock is monotonic too. Some versions of time-machine patch `monotonic` itself, in C.
 now: Callable[[], float] = _time.perf_counter
@@ -116,7 +117,7 @@ def poll(readers: Collection[Socket], writers: Collection[Socket], deadline: flo
 
 def _after_fork() -> None:
     global _main_thread
-    _main_thread = _thread.get_ident()
+    _main_thread = thread_id()
     for sock in list(_sockets):
         sock.close()
 
@@ -146,7 +147,7 @@ def current_hub() -> Hub | None:
     """Return the scheduler that a native wait on this thread would block."""
     if "greenlet" not in sys.modules or not (getcurrent := _loaded("greenlet", "getcurrent")):
         return None
-    is_main, current = _thread.get_ident() == _main_thread, getcurrent()
+    is_main, current = thread_id() == _main_thread, getcurrent()
     if not is_main and current.parent is None:
         return None
     for make_hub, patches, task_type in (
