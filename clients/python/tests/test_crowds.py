@@ -190,6 +190,18 @@ def test_an_endless_backlog_postpones_a_deadline_only_so_long():
     assert time == pytest.approx(DEADLINE + limits.LAG_MAX_S, abs=0.1)
 
 
+def test_a_late_write_extends_only_the_deadlines_of_its_requests():
+    crowd = Crowd(1)
+    crowd.core.now = 1
+    late = crowd.acquire()
+    crowd.core.transmit()
+    crowd.core.written(crowd.link, time=3)
+    crowd.run_timers(DEADLINE + 2)
+    assert crowd.calls[0].has_ended() and not late.has_ended()
+    crowd.run_timers(DEADLINE + 3)
+    assert isinstance(late.error, IndeterminateError)
+
+
 def test_a_caller_outwaits_the_longest_postponement():
     _, wait_until = next(receive(Mailbox(), DEADLINE))
     assert wait_until >= DEADLINE + limits.LAG_MAX_S

@@ -178,6 +178,15 @@ class Core:
             is_full |= self._send_ready(self._ready_releases, route, _RELEASES_IN_FLIGHT_MAX)
         return is_full
 
+    def written(self, link: Link, time: float) -> None:
+        """Note when the output of `transmit` left. The server counts a wait from its arrival."""
+        if (delay := time - self.now) < limits.WRITE_DELAY_MIN_S:
+            return
+        for request in reversed(link.requests.values()):
+            if request.sent_at != self.now:
+                break
+            request.call.reply_by += delay
+
     def next_timeout(self) -> float:
         if self.is_closed and not self._calls:
             return self.now

@@ -219,6 +219,7 @@ class Driver(Backend):
                 return False
             stream.send(bytes(link.output))
             link.output.clear()
+            self._core.written(link, now())
         except OSError as error:
             # The server may have sent a grant before it closed the connection.
             self._read(link, stream)

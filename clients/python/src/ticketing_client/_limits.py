@@ -52,6 +52,8 @@ SEND_WINDOW_MIN_S = 0.25
 REPLY_GRACE_S = 0.25
 OLD_LEADER_GRACE_S = 0.25
 SWEEP_INTERVAL_S = 0.01
+# A longer pause between encoding and writing, such as a garbage collection, extends the deadlines.
+WRITE_DELAY_MIN_S = 0.02
 # After a read that left bytes in the socket, timers wait this long for the rest of the backlog.
 CATCH_UP_S = 0.1
 # The longest that a backlog postpones a deadline.
