@@ -28,7 +28,7 @@ from ticketing_client._heap import Heap
 from ticketing_client._loop import run_async
 from ticketing_client._mailbox import Mailbox
 from ticketing_client._runtime import now, sleep
-from ticketing_client._wire import PING, frame
+from ticketing_client._wire import NO_LEADER, PING, frame
 
 KEYS = Keys("key")
 WAIT_S = 60
@@ -190,6 +190,14 @@ def test_an_endless_backlog_postpones_a_deadline_only_so_long():
     assert time == pytest.approx(DEADLINE + limits.LAG_MAX_S, abs=0.1)
 
 
+def test_a_backlog_does_not_postpone_a_retry():
+    crowd = Crowd(1)
+    crowd.reply(crowd.calls[0], b"E", bytes([NO_LEADER]), has_backlog=True)
+    crowd.run_timers(limits.RETRY_MIN_S)
+    crowd.core.transmit()
+    assert crowd.calls[0].attempt == 2
+
+
 def test_a_late_write_extends_only_the_deadlines_of_its_requests():
     crowd = Crowd(1)
     crowd.core.now = 1
@@ -208,7 +216,7 @@ def test_a_caller_outwaits_the_longest_postponement():
 
 
 def test_resumes_leave_in_order_and_in_chunks_that_releases_and_pings_overtake():
-    crowd = Crowd(3_000)
+    crowd = Crowd(6_000)
     crowd.core.disconnected(crowd.link, ConnectionError())
     crowd.connect()
     assert crowd.core.transmit()

@@ -8,7 +8,14 @@ from contextlib import closing, suppress
 
 from ._config import Config, split_address
 from ._errors import ProtocolError, RefusedError
-from ._limits import CHUNK_BYTES, HANDSHAKE_TIMEOUT_S, KEEPALIVE_IDLE_S, SLOTS_MAX, TLS_PROBE_S
+from ._limits import (
+    BACKLOG_BYTES,
+    CHUNK_BYTES,
+    HANDSHAKE_TIMEOUT_S,
+    KEEPALIVE_IDLE_S,
+    SLOTS_MAX,
+    TLS_PROBE_S,
+)
 from ._runtime import Socket, now, poll
 from ._wire import SLOT_UNKNOWN
 
@@ -31,7 +38,7 @@ class Stream:
         self.unsent = bytearray()
         # Bytes that arrived with the end of the handshake.
         self.unread = b""
-        # Whether the last read may have left bytes in the socket.
+        # Whether the last read suggests that more bytes are waiting.
         self.has_backlog = False
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -43,7 +50,7 @@ class Stream:
                 raise ConnectionError("closed by the server")
         except BlockingIOError:
             data = b""
-        self.has_backlog = len(data) == CHUNK_BYTES
+        self.has_backlog = len(data) >= BACKLOG_BYTES
         if not self._tls:
             return data
         self._incoming.write(data)

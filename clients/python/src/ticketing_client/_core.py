@@ -64,6 +64,8 @@ class Core:
         self._ready_acquires = Heap()
         self._ready_releases = Heap()
         self._timers = Timers(self._calls)
+        # Paused calls await no reply, so a backlog does not postpone these.
+        self._pauses = Timers(self._calls)
         # Accepted grants that their callers have not taken yet.
         self._unclaimed: dict[int, Acquire] = {}
         # Counts leader notices, to recognize a redirect that is older than the last one.
@@ -147,7 +149,7 @@ class Core:
             self._lose_attempt(call, f"the connection was lost before the reply ({link.problem})")
 
     def received(self, link: Link, data: bytes, has_backlog: bool = False) -> None:
-        """Handle bytes from a link. `has_backlog` means that more may be waiting in its socket."""
+        """Handle bytes from a link. `has_backlog` means that more may be waiting."""
         link.silent_since, link.is_probed = self.now, False
         if has_backlog:
             self._timers.postpone(self.now)
@@ -191,7 +193,7 @@ class Core:
         if self.is_closed and not self._calls:
             return self.now
         links = map(self._link_timeout, self.router.links)
-        return min(self._timers.next_timeout(), self._stop_at, *links)
+        return min(self._timers.next_timeout(), self._pauses.next_timeout(), self._stop_at, *links)
 
     def handle_timeout(self) -> None:
         """Run the timers that are due. The driver must then dial the links that are connecting."""
@@ -201,8 +203,9 @@ class Core:
         for link in self.router.links:
             if self._link_timeout(link) <= self.now:
                 self._handle_link_timeout(link)
-        for call in self._timers.take_due(self.now):
-            self._handle_call_timeout(call)
+        for timers in (self._pauses, self._timers):
+            for call in timers.take_due(self.now):
+                self._handle_call_timeout(call)
 
     def _link_timeout(self, link: Link) -> float:
         return link.timeout(self._config._silence_s, self._acquires > 0)
@@ -245,12 +248,18 @@ class Core:
     def _move(
         self, call: Call, stage: Stage, link: Link | None = None, wake_at: float = NEVER
     ) -> None:
-        if call.stage is READY:
-            self._ready_heap(call).discard(call.id)
+        self._leave_stage(call)
         call.stage, call.link, call.wake_at = stage, link, wake_at
         if stage is READY:
             self._ready_heap(call).push(call.id, call.id)
-        self._timers.set(call.id, call.timeout())
+        timers = self._pauses if stage is PAUSED else self._timers
+        timers.set(call.id, call.timeout())
+
+    def _leave_stage(self, call: Call) -> None:
+        if call.stage is READY:
+            self._ready_heap(call).discard(call.id)
+        elif call.stage is PAUSED:
+            self._pauses.discard(call.id)
 
     def _ready_heap(self, call: Call) -> Heap:
         if call.link:
@@ -285,8 +294,7 @@ class Core:
         if self._calls.pop(call.id, None) and isinstance(call, Acquire):
             self._acquires -= 1
             self.pacer.remove(call, self.now)
-        if call.stage is READY:
-            self._ready_heap(call).discard(call.id)
+        self._leave_stage(call)
         self._timers.discard(call.id)
         call.end(error)
 

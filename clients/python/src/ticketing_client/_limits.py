@@ -29,10 +29,14 @@ IN_FLIGHT_MAX = 32_768
 IN_FLIGHT_RELEASE_RESERVE = 4_096
 # Events that wait for a slow hook, or messages for a slow logger.
 EVENTS_MAX = 16_384
-# Bytes per read or write.
+# Bytes per read.
 CHUNK_BYTES = 64 << 10
+# A read this large may have found the receive buffer full, with more waiting in the server.
+BACKLOG_BYTES = 8 << 10
+# Bytes per write. A turn must send more calls than a busy event loop starts in that time.
+OUTPUT_BYTES = 256 << 10
 # Commands or timers per turn of the I/O thread, which reads and pings between turns.
-TURN_JOBS_MAX = 1_024
+TURN_JOBS_MAX = 4_096
 
 HANDSHAKE_TIMEOUT_S = 10.0
 RECONNECT_MIN_S = 0.1
@@ -54,8 +58,8 @@ OLD_LEADER_GRACE_S = 0.25
 SWEEP_INTERVAL_S = 0.01
 # A longer pause between encoding and writing, such as a garbage collection, extends the deadlines.
 WRITE_DELAY_MIN_S = 0.02
-# After a read that left bytes in the socket, timers wait this long for the rest of the backlog.
-CATCH_UP_S = 0.1
+# How long deadlines wait for the rest of a backlog, which TCP may have to retransmit.
+CATCH_UP_S = 1.0
 # The longest that a backlog postpones a deadline.
 LAG_MAX_S = 10.0
 

@@ -82,7 +82,7 @@ class Link:
         self.pinged_at = self.sent_at = now
 
     def has_capacity(self, in_flight_max: int) -> bool:
-        return len(self.output) < limits.CHUNK_BYTES and len(self.requests) < in_flight_max
+        return len(self.output) < limits.OUTPUT_BYTES and len(self.requests) < in_flight_max
 
     def timeout(self, silence_s: float, is_urgent: bool) -> float:
         if self.is_drained() and self.is_open():
