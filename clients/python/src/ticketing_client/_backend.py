@@ -2,14 +2,16 @@
 
 import os
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from typing import Any
 
 from . import _limits as limits
-from ._calls import Acquire, Listener, Release
+from ._calls import Acquire, Listener, QueuePosition, Release
 from ._config import Config
 from ._errors import TicketingError
 from ._events import Reporter
-from ._runtime import EXPIRED, Mailbox, Steps, now
+from ._mailbox import EXPIRED, Mailbox, Steps
+from ._runtime import now
 
 
 class Backend(ABC):
@@ -29,6 +31,11 @@ class Backend(ABC):
             self.close(stopped.put)
             yield from receive(stopped, now() + limits.RELEASE_TIMEOUT_S)
             yield from self.report.flush(now() + limits.FLUSH_TIMEOUT_S)
+
+    def deliver_position(self, call: Acquire, on_queued: Callable[[QueuePosition], object]) -> None:
+        """Run the callback of a waiter that has received `POSITION`, in its task or thread."""
+        if position := call.take_position():
+            on_queued(position)
 
     @abstractmethod
     def acquire(self, call: Acquire) -> None: ...
@@ -55,7 +62,7 @@ class Backend(ABC):
 
 def receive(mailbox: Mailbox, deadline: float) -> Steps[Any]:
     """Wait for a result that the backend owes by `deadline`. `EXPIRED` means that it is stuck."""
-    result = yield mailbox, deadline
+    result = yield mailbox, deadline + limits.BACKEND_GRACE_S
     if result is EXPIRED:
         # This counts from now, because the whole process may have been paused.
         result = yield mailbox, now() + limits.BACKEND_GRACE_S

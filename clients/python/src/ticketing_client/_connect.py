@@ -8,7 +8,14 @@ from contextlib import closing, suppress
 
 from ._config import Config, split_address
 from ._errors import ProtocolError, RefusedError
-from ._limits import CHUNK_BYTES, HANDSHAKE_TIMEOUT_S, KEEPALIVE_IDLE_S, SLOTS_MAX, TLS_PROBE_S
+from ._limits import (
+    BACKLOG_BYTES,
+    CHUNK_BYTES,
+    HANDSHAKE_TIMEOUT_S,
+    KEEPALIVE_IDLE_S,
+    SLOTS_MAX,
+    TLS_PROBE_S,
+)
 from ._runtime import Socket, now, poll
 from ._wire import SLOT_UNKNOWN
 
@@ -31,6 +38,8 @@ class Stream:
         self.unsent = bytearray()
         # Bytes that arrived with the end of the handshake.
         self.unread = b""
+        # Whether the last read suggests that more bytes are waiting.
+        self.has_backlog = False
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
 
@@ -41,6 +50,7 @@ class Stream:
                 raise ConnectionError("closed by the server")
         except BlockingIOError:
             data = b""
+        self.has_backlog = len(data) >= BACKLOG_BYTES
         if not self._tls:
             return data
         self._incoming.write(data)
@@ -57,8 +67,10 @@ class Stream:
             data = self._outgoing.read()
         self.unsent += data
         if self.unsent:
-            with suppress(BlockingIOError):
+            try:
                 del self.unsent[: self.sock.send(self.unsent)]
+            except BlockingIOError:
+                return
 
     def read(self, length: int, deadline: float) -> bytes:
         while len(self.unread) < length:

@@ -1,16 +1,14 @@
 """Reconnects and heartbeats, without I/O."""
 
 import enum
-import random
+import os
 from typing import NamedTuple
 
 from . import _limits as limits
 from ._calls import Call
 from ._errors import RefusedError
-from ._wire import PING, SLOT_UNKNOWN, Topology
-
-# Leaves the application's seeded generator alone, and differs between forked workers.
-_jitter = random.SystemRandom()
+from ._heap import Heap
+from ._wire import PING, SLOT_UNKNOWN, Decoder, Topology
 
 
 class State(enum.Enum):
@@ -18,6 +16,10 @@ class State(enum.Enum):
     CONNECTING = enum.auto()
     NEGOTIATING = enum.auto()
     UP = enum.auto()
+
+
+# Before Python 3.12, looking up a member in its enum costs more than a function call.
+DOWN, CONNECTING, NEGOTIATING, UP = State
 
 
 class Request(NamedTuple):
@@ -43,10 +45,12 @@ class Link:
         self.is_wanted = True
         # Whether the server owes a Pong, although no request may be outstanding.
         self.is_probed = False
-        self.state = State.DOWN
+        self.state: State = DOWN
         # Every unanswered request by id, even if its call has ended or moved on.
         self.requests: dict[int, Request] = {}
-        self.input = bytearray()
+        # The ready Cancels that must use this link.
+        self.cancels = Heap()
+        self.decoder = Decoder()
         self.output = bytearray()
         self.term = 0
         # Why the last connection or attempt ended.
@@ -61,7 +65,7 @@ class Link:
         return f"{self.address}: {self.cause or 'not connected yet'}"
 
     def is_open(self) -> bool:
-        return self.state in (State.NEGOTIATING, State.UP)
+        return self.state in (NEGOTIATING, UP)
 
     def serves(self, slot: int | None) -> bool:
         return self.slot == slot and not self.is_replaced
@@ -78,7 +82,7 @@ class Link:
         self.pinged_at = self.sent_at = now
 
     def has_capacity(self, in_flight_max: int) -> bool:
-        return len(self.output) < limits.CHUNK_BYTES and len(self.requests) < in_flight_max
+        return len(self.output) < limits.OUTPUT_BYTES and len(self.requests) < in_flight_max
 
     def timeout(self, silence_s: float, is_urgent: bool) -> float:
         if self.is_drained() and self.is_open():
@@ -86,18 +90,19 @@ class Link:
         if self.awaits_reply():
             quiet_since = max(min(self.sent_at, self.silent_since), self.pinged_at)
             return min(self.silent_since + silence_s, quiet_since + limits.PING_INTERVAL_S)
-        if self.state is State.DOWN:
+        if self.state is DOWN:
             return self._urgent_retry_at if is_urgent and self.is_wanted else self._retry_at
-        return self.silent_since + silence_s if self.state is State.NEGOTIATING else limits.NEVER
+        return self.silent_since + silence_s if self.state is NEGOTIATING else limits.NEVER
 
     def go_down(self, now: float, error: BaseException) -> None:
-        if self.state is State.UP and now >= self.up_since + limits.RECONNECT_MAX_S:
+        if self.state is UP and now >= self.up_since + limits.RECONNECT_MAX_S:
             self.backoff_s = limits.RECONNECT_MIN_S
-        self.state = State.DOWN
+        self.state = DOWN
         self.cause = str(error) or repr(error)
         self.is_probed = False
         self.is_refused = isinstance(error, RefusedError)
-        jitter = _jitter.uniform(0.5, 1)
+        # From 0.5 to 1. This leaves a seeded generator alone, and differs between forked workers.
+        jitter = 0.5 + os.urandom(1)[0] / 512
         if self.is_refused:
             self._retry_at = self._urgent_retry_at = now + jitter * limits.RECONNECT_MAX_S
         else:
@@ -105,5 +110,5 @@ class Link:
             self._urgent_retry_at = now + jitter * limits.RECONNECT_MIN_S
         self.backoff_s = min(2 * self.backoff_s, limits.RECONNECT_MAX_S)
         self.requests.clear()
-        self.input = bytearray()
+        self.decoder = Decoder()
         self.output = bytearray()
