@@ -20,7 +20,7 @@ use crate::machine::{Repeats, with_steal};
 /// A large crowd has this many times the calls of a small one.
 const GROWTH: u32 = 10;
 const THREADS_MAX: u32 = 1_000;
-const PROCESSES_MAX: u32 = 200;
+const PROCESSES_MAX: u32 = 100;
 const QUEUEING_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLDER_LEASE_S: u8 = 250;
 
