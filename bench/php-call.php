@@ -1,5 +1,6 @@
 #!/usr/bin/env php
 <?php
+
 // Makes one call of a crowd, and prints its outcome: php-call.php --wait=S --lease=S [OPTION]... KEY...
 
 use Ticketing\Client;
