@@ -73,6 +73,8 @@ const (
 	// A deadline is postponed in these steps while the client is behind with reading or sending.
 	catchUpInterval = 50 * time.Millisecond
 	maxCatchUps     = 600
+	// How long to wait for the rest of a backlog, which TCP may have to retransmit.
+	floodTail = time.Second
 	// After delivering positions for positionSlice or more, the client pauses them for as long.
 	positionSlice    = time.Millisecond
 	maxPositionPause = 250 * time.Millisecond

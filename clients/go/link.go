@@ -75,10 +75,14 @@ func (l *link) isIdle() bool { return l.up && !l.probed && len(l.requests) == 0 
 // isDrained reports whether a discovered link is not needed, and can close without losing a reply.
 func (l *link) isDrained() bool { return !l.isSeed && !l.wanted && len(l.requests) == 0 }
 
-// isBehind reports whether replies may have arrived that the client has not handled. After a large
-// read, more may be on their way from the server's buffers.
+// hasUnhandled reports whether bytes have arrived that the client has not handled.
+func (l *link) hasUnhandled() bool {
+	return (l.socket != nil && hasUnread(l.socket)) || l.receiving.Load()
+}
+
+// isBehind also counts the replies that may be on their way from the server's buffers.
 func (l *link) isBehind(now time.Time) bool {
-	return now.Sub(l.floodedAt) < catchUpInterval || (l.socket != nil && hasUnread(l.socket)) || l.receiving.Load()
+	return now.Sub(l.floodedAt) < floodTail || l.hasUnhandled()
 }
 
 func (l *link) checkBacklog(now time.Time) {
@@ -313,7 +317,7 @@ func (c *Client) heartbeat(l *link) bool {
 	if l.isIdle() {
 		return true
 	}
-	if now.Sub(l.silentSince) >= pingInterval && l.isBehind(now) {
+	if now.Sub(l.silentSince) >= pingInterval && l.hasUnhandled() {
 		l.silentSince = now
 	}
 	silence := now.Sub(l.silentSince)

@@ -72,6 +72,8 @@ pub const REPLY_GRACE: Duration = Duration::from_millis(250);
 pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(50);
 /// The most such steps for one call.
 pub const CATCH_UPS_MAX: u16 = 600;
+/// How long to wait for the rest of a backlog, which TCP may have to retransmit.
+pub const FLOOD_TAIL: Duration = Duration::from_secs(1);
 /// For how long an acquire with wait 0 may be sent or resumed.
 pub const TRY_SEND_WINDOW: Duration = Duration::from_millis(4_500);
 

@@ -4,8 +4,8 @@ import tls from "node:tls";
 import { realClock, Timer } from "./clock.js";
 import type { Endpoint, Settings } from "./config.js";
 import {
-  CATCH_UP_INTERVAL_MS,
   FLOOD_BYTES,
+  FLOOD_TAIL_MS,
   HANDSHAKE_TIMEOUT_MS,
   PING_INTERVAL_MS,
   SLOTS_MAX,
@@ -91,7 +91,7 @@ export class Connection {
 
   /** Whether more replies may be on their way from the server's buffers, after a large read. */
   isBehind(now: number): boolean {
-    return now - this.#floodedAt < CATCH_UP_INTERVAL_MS;
+    return now - this.#floodedAt < FLOOD_TAIL_MS;
   }
 
   /** If the connection was idle, the server's silence until now does not count. */

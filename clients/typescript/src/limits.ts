@@ -60,6 +60,8 @@ export const CATCH_UP_INTERVAL_MS = 50;
 export const CATCH_UPS_MAX = 600;
 /** A read this large suggests a backlog. It is less than the largest TLS record. */
 export const FLOOD_BYTES = 8_192;
+/** How long to wait for the rest of a backlog, which TCP may have to retransmit. */
+export const FLOOD_TAIL_MS = 1_000;
 
 /** How long after its lease a scope still waits for its work, whose own error says more. */
 export const WORK_GRACE_MS = 3_000;

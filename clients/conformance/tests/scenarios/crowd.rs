@@ -82,12 +82,13 @@ fn backlog_of_a_paused_client_is_read_before_its_deadlines_are_judged() {
     let release = client.release(&ticket);
     let request = script.next();
     client.signal(Signal::STOP);
-    // These 2 MB fit into the kernel's buffers, so their arrival does not depend on this process.
     request.send(&positions(&waiters, 600));
-    request.send(&timeouts(&waiters));
-    request.reply(b'R', &[]);
     sleep(millis(WAIT_MS + 500));
     client.signal(Signal::CONT);
+    // The end of a backlog can be late, because TCP has to retransmit what the full socket dropped.
+    sleep(millis(300));
+    request.send(&timeouts(&waiters));
+    request.reply(b'R', &[]);
     crowd.all_end_as("timed_out", CALLS);
     release.expect("released");
     assert_eq!(script.servers[0].hellos().len(), 2);

@@ -278,7 +278,7 @@ impl Task {
                         self.step(|state, io| {
                             state.core.received(now, link, &io.input[..count]);
                             if count >= FLOOD_BYTES {
-                                state.core.behind(now, link);
+                                state.core.flooded(now, link);
                             }
                         });
                     }

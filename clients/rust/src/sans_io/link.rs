@@ -13,7 +13,7 @@ use super::call::{ReadyQueue, Stage};
 use super::{CallId, Core, Event, IdMap, Keys, Mode, NEVER, Time};
 use crate::LinkStatus;
 use crate::error::{LinkError, Unknown};
-use crate::limits::{CATCH_UP_INTERVAL, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
+use crate::limits::{CATCH_UP_INTERVAL, FLOOD_TAIL, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
 
 /// How long a replaced leader has to reply to an acquire that may not be resumed.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(250);
@@ -203,7 +203,13 @@ impl Core {
     pub fn behind(&mut self, now: Time, index: usize) {
         let link = &mut self.links[index];
         link.silent_since = link.silent_since.max(now);
-        link.behind_until = now + CATCH_UP_INTERVAL;
+        link.behind_until = link.behind_until.max(now + CATCH_UP_INTERVAL);
+    }
+
+    /// Reports a read so large that more replies may be on their way from the server's buffers. That
+    /// postpones deadlines as [`Core::behind`] does.
+    pub fn flooded(&mut self, now: Time, index: usize) {
+        self.links[index].behind_until = now + FLOOD_TAIL;
     }
 
     /// The status of each configured link, and then of each discovered one.

@@ -72,6 +72,9 @@ final class Limits {
   /** A read this large suggests a backlog. It is less than the largest TLS record. */
   static final int FLOOD_BYTES = 8 << 10;
 
+  /** How long to wait for the rest of a backlog, which TCP may have to retransmit. */
+  static final long FLOOD_TAIL_NS = 1_000 * NS_PER_MS;
+
   /** How often other threads check that the timer thread does its work. */
   static final long WATCHDOG_NS = 500 * NS_PER_MS;
 

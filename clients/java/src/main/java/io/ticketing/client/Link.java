@@ -58,7 +58,7 @@ final class Link {
   boolean isWriting;
 
   /** The last read of at least {@link Limits#FLOOD_BYTES}. */
-  long floodedAt = -Limits.CATCH_UP_INTERVAL_NS;
+  long floodedAt = -Limits.FLOOD_TAIL_NS;
 
   /** Why the last connection or attempt ended; null if none has. */
   String cause;
@@ -104,10 +104,11 @@ final class Link {
 
   /** After a large read, more replies may be on their way from the server's buffers. */
   void checkBacklog(long now, boolean hasUnread) {
-    isBehind = hasUnread || now - floodedAt < Limits.CATCH_UP_INTERVAL_NS;
-    if (isBehind) {
+    isBehind = hasUnread || now - floodedAt < Limits.FLOOD_TAIL_NS;
+    if (hasUnread) {
       silentSince = now;
-    } else {
+    }
+    if (!isBehind) {
       caughtUpAt = now;
     }
   }
