@@ -185,7 +185,9 @@ impl Connection {
                 let request = entry.remove().0;
                 self.room_requests -= usize::from(request.format == ReplyFormat::Room);
                 self.count_finished(request);
-                self.positions.remove(request_id);
+                if request.is_queued {
+                    self.positions.remove(request_id);
+                }
                 request
             }
             Err(_) => panic!("got a reply for a request that is not in flight"),

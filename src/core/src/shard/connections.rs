@@ -253,7 +253,9 @@ impl Connections {
 
     /// Requests one write for each connection with new replies. Position updates come last.
     pub fn flush(&mut self, now_ms: u64) {
-        self.send_positions(now_ms);
+        if !self.positions_due.is_empty() {
+            self.send_positions(now_ms);
+        }
         for position in 0..self.dirty.len() {
             let id = self.dirty[position];
             if let Some(connection) = self.get_mut(id).filter(|c| c.state != State::Closing) {
@@ -350,7 +352,7 @@ impl Connections {
             };
             let connection = &mut self.slab[id.index as usize];
             if connection.unwritten_bytes > 0 {
-                let due_ms = connection.positions.postpone(now_ms);
+                let due_ms = connection.positions.retry_at_ms(now_ms);
                 self.schedule_positions(id, due_ms);
                 continue;
             }

@@ -61,10 +61,8 @@ impl PositionUpdates {
     }
 
     /// Must be called before the request's final reply, which no update may follow.
-    #[inline]
     pub fn remove(&mut self, request_id: u64) {
-        if !self.waiters.is_empty()
-            && let Some(waiter) = self.waiters.remove(&request_id)
+        if let Some(waiter) = self.waiters.remove(&request_id)
             && let Some(update) = waiter.unsent
         {
             self.unsent.remove(&(update.deadline_ms, request_id));
@@ -79,8 +77,8 @@ impl PositionUpdates {
         }
     }
 
-    /// Sends nothing for one period, as when the socket is full. Returns when to call [`Self::encode`] again.
-    pub fn postpone(&self, now_ms: u64) -> Option<u64> {
+    /// When to try again after finding the socket full, if any update is unsent.
+    pub fn retry_at_ms(&self, now_ms: u64) -> Option<u64> {
         (!self.unsent.is_empty()).then_some(now_ms + PERIOD_MS)
     }
 
