@@ -24,7 +24,7 @@ const PROCESSES_MAX: u32 = 100;
 const QUEUEING_TIMEOUT: Duration = Duration::from_secs(120);
 const HOLDER_LEASE_S: u8 = 250;
 
-/// What to measure.
+/// The cells of the results, and the size of their crowds.
 pub struct Plan<'a> {
     /// The columns of the results.
     pub interfaces: &'a [Interface],

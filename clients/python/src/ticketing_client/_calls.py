@@ -135,7 +135,7 @@ class Acquire(Call):
         self.sequence = wire.NO_SEQUENCE
         self.reports_position = False
         # The newest number of waiters ahead, and estimated wait in ms. Only the waiter clears the
-        # flag, so whoever sets it must see to it that the waiter gets `POSITION`.
+        # flag, so the code that sets it must also send `POSITION` to the waiter.
         self.position: tuple[int, int] | None = None
         self.has_new_position = False
         self.woken_at = now
