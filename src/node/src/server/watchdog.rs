@@ -4,7 +4,7 @@
 //! moment (`docs/adr/0015-glommio.md`). The periodic wake-up bounds that delay. Any other stall,
 //! such as a blocked system call, is logged and fails the health probes.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -43,12 +43,16 @@ impl Turns for ReplicaCounters {
     }
 }
 
+/// An event loop holds this until it ends. During a shutdown, one loop may end long before the others.
+pub struct Running;
+
 /// The watchdog's state for detecting a stall in one shard's main loop or in the replica.
 pub struct ExecutorProbe {
     name: String,
     executor: Waker,
     doorbell: Arc<Doorbell>,
     turns: Arc<dyn Turns>,
+    running: Weak<Running>,
     turns_seen: u64,
     // Consecutive checks without progress. Counting checks instead of time keeps a suspended and
     // resumed process from looking stalled.
@@ -63,6 +67,7 @@ impl ExecutorProbe {
         executor: &Waker,
         doorbell: Arc<Doorbell>,
         turns: Arc<dyn Turns>,
+        running: Weak<Running>,
     ) -> Self {
         Self {
             name: name.to_owned(),
@@ -70,6 +75,7 @@ impl ExecutorProbe {
             doorbell,
             turns_seen: turns.turns(),
             turns,
+            running,
             missed_checks: 0,
         }
     }
@@ -83,6 +89,8 @@ impl ExecutorProbe {
             }
             self.turns_seen = turns;
             self.missed_checks = 0;
+        } else if self.running.strong_count() == 0 {
+            return;
         } else if self.is_stalled() {
             // Stop waking a stalled executor: each pending wake-up holds a task reference, and
             // glommio's 16-bit reference count would overflow.
@@ -178,13 +186,28 @@ mod tests {
         }
     }
 
+    fn probe(waker: &Waker, shard: &Arc<ShardCounters>, running: &Arc<Running>) -> ExecutorProbe {
+        let (turns, running) = (Arc::clone(shard), Arc::downgrade(running));
+        ExecutorProbe::new("shard-0", waker, Doorbell::new(), turns, running)
+    }
+
+    #[test]
+    fn a_loop_that_has_ended_is_not_stalled() {
+        let running = Arc::new(Running);
+        let mut probe = probe(Waker::noop(), &Arc::default(), &running);
+        let stalls = StallCounters::default();
+        drop(running);
+        (0..2 * WATCHDOG_STALL_CHECKS).for_each(|_| probe.check(&stalls));
+        assert_eq!(stalls.total.get(), 0);
+    }
+
     #[test]
     fn a_stall_is_counted_once_and_causes_a_bounded_number_of_wake_ups() {
         let shard = Arc::new(ShardCounters::default());
         let wakes = Arc::new(Wakes::default());
         let waker = Waker::from(Arc::clone(&wakes));
-        let mut probe =
-            ExecutorProbe::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
+        let running = Arc::new(Running);
+        let mut probe = probe(&waker, &shard, &running);
         let stalls = StallCounters::default();
         let mut check = |times| {
             (0..times).for_each(|_| probe.check(&stalls));

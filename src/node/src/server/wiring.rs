@@ -39,7 +39,7 @@ use crate::runtime::{self, Clock, Executor, Ring};
 use crate::security::capacity::Capacity;
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
-use crate::server::watchdog::ExecutorProbe;
+use crate::server::watchdog::{ExecutorProbe, Running};
 
 /// Capacity of the channel from the shards to the replica. Each message holds a turn's proposals.
 const PROPOSAL_MESSAGES: usize = 64;
@@ -248,11 +248,14 @@ impl Wiring {
         let mut cpus = placement.executors.iter().map(|it| it.cpu);
         let (thread, cpu) = (thread::Builder::new().name("consensus".into()), cpus.next());
         let (starting, started) = mpsc::channel::<()>();
+        let running = Arc::new(Running);
+        let consensus_running = Arc::downgrade(&running);
         let consensus = thread.spawn(move || {
             calls.attach();
             let ring = Ring::new(cpu).unwrap_or_else(|error| cannot_start(&error));
             drop(starting);
             super::replica_driver::run(replica, ring, doorbell, clock, transport);
+            drop(running);
         });
         let consensus = consensus.unwrap_or_else(|error| cannot_start(&error));
         // Otherwise the watchdog would report a wait for locked memory as a stall.
@@ -262,6 +265,7 @@ impl Wiring {
             Waker::noop(),
             self.replica_doorbell,
             self.replica_counters,
+            consensus_running,
         )];
         let mut shards = Vec::new();
         for (id, part) in self.shards.into_iter().enumerate() {
@@ -287,7 +291,12 @@ impl Wiring {
                 flags: Arc::clone(&self.flags),
             };
             let (listen, gate, memory) = (self.listen, gate.clone(), config.memory);
-            let main = move || super::shard_driver::run(setup, clock, listen, gate, memory);
+            let running = Arc::new(Running);
+            let shard_running = Arc::downgrade(&running);
+            let main = move || async move {
+                super::shard_driver::run(setup, clock, listen, gate, memory).await;
+                drop(running);
+            };
             let shard = Executor::spawn(&name, cpus.next(), memory.ring_depth_max(), main)
                 .unwrap_or_else(|error| cannot_start(&error));
             probes.push(ExecutorProbe::new(
@@ -295,6 +304,7 @@ impl Wiring {
                 shard.waker(),
                 part.doorbell,
                 part.counters,
+                shard_running,
             ));
             shards.push(shard);
         }
