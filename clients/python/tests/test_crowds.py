@@ -17,6 +17,7 @@ from ticketing_client import (
     IndeterminateError,
     QueuePosition,
     TimedOutError,
+    _driver,
     _threads,
 )
 from ticketing_client import _limits as limits
@@ -302,6 +303,15 @@ def test_threads_wake_a_few_at_a_time():
         woken = sum(signal.qsize() for signal in signals.values())
         assert woken == min(ran + limits.WAKING_THREADS_MAX, len(signals))
         threads.park(thread, is_ready=lambda: True, timeout=0)
+
+
+def test_commands_are_gathered_while_many_threads_wake(client, key, monkeypatch):
+    monkeypatch.setattr(_driver, "are_many_waking", lambda: True)
+    client.acquire(key, lease=30, wait=60).release()
+    wakeups = []
+    monkeypatch.setattr(client._backend, "_wake", lambda: wakeups.append(None))
+    assert client.acquire(key, lease=30, wait=60).release()
+    assert not wakeups
 
 
 def test_a_grant_does_not_wait_for_the_callbacks_of_other_tasks(config, client, key):

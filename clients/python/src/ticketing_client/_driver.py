@@ -23,10 +23,11 @@ from ._connect import Stream, connect
 from ._core import Core
 from ._errors import InvalidArgumentError, TicketingError, UnavailableError
 from ._events import log
-from ._limits import CHUNK_BYTES, NAME_MAX_BYTES, NEVER, RECONNECT_MIN_S, TURN_JOBS_MAX
+from ._limits import CHUNK_BYTES, GATHER_S, NAME_MAX_BYTES, NEVER, RECONNECT_MIN_S, TURN_JOBS_MAX
 from ._link import CONNECTING, Link
 from ._mailbox import run
 from ._runtime import Poller, Socket, blocking_clock, now, sleep, socket_pair, start_thread
+from ._threads import are_many_waking
 
 _P = ParamSpec("_P")
 
@@ -44,6 +45,8 @@ class Driver(Backend):
         self._dialing: set[Link] = set()
         self._stop_listeners: list[Listener] = []
         self._is_polling = self._is_stopped = False
+        # Whether the poll is a short wait for the commands of many woken threads.
+        self._is_gathering = False
         # Whether the last turn left work, so that the next one must not wait.
         self._is_unfinished = False
         self._wake_reader, self._wake_writer = socket_pair()
@@ -99,7 +102,7 @@ class Driver(Backend):
         if self._is_stopped:
             # A stopped core only rejects calls, which is safe on any thread.
             self._run_commands(len(self._commands))
-        elif self._is_polling:
+        elif self._is_polling and not (self._is_gathering and are_many_waking()):
             self._wake()
 
     def _wake(self) -> None:
@@ -184,8 +187,14 @@ class Driver(Backend):
                 writers.append(stream.sock)
         if readers != self._poller.readers or writers != self._poller.writers:
             self._poller = Poller(readers, writers)
+        # Each system call hands the interpreter lock around, so one turn for all is much cheaper.
+        self._is_gathering = are_many_waking()
         self._is_polling = True
-        ready = self._poller.wait(-NEVER if self._commands or self._is_unfinished else deadline)
+        if self._is_gathering:
+            deadline = min(deadline, now() + GATHER_S)
+        if self._is_unfinished or (self._commands and not self._is_gathering):
+            deadline = -NEVER
+        ready = self._poller.wait(deadline)
         self._is_polling = self._is_unfinished = False
         return ready
 

@@ -86,7 +86,10 @@ WAIT_SLICE_S = 0.25
 # With more waiting threads than this, the slices grow, so that their total cost does not.
 WAIT_SLICE_THREADS = 128
 # Threads that were woken, but do not have the interpreter lock yet.
-WAKING_THREADS_MAX = 8
+WAKING_THREADS_MAX = 32
+# While at least this many are waking, the I/O thread gathers their commands, for at most this long.
+GATHER_THREADS_MIN = 4
+GATHER_S = 0.002
 POLL_S = 0.01
 # Tasks whose deadlines fall into one such interval share a timer.
 ALARM_INTERVAL_S = 1.0

@@ -12,7 +12,7 @@ from _queue import Empty, SimpleQueue
 from collections import deque
 from collections.abc import Callable
 
-from ._limits import WAIT_SLICE_S, WAIT_SLICE_THREADS, WAKING_THREADS_MAX
+from ._limits import GATHER_THREADS_MIN, WAIT_SLICE_S, WAIT_SLICE_THREADS, WAKING_THREADS_MAX
 
 # By thread id: the parked threads, those that await their turn, and those woken but not running.
 _parked: dict[int, SimpleQueue[None]] = {}
@@ -38,6 +38,10 @@ def park(thread: int, is_ready: Callable[[], object], timeout: float) -> None:
 def unpark(thread: int) -> None:
     _due.append(thread)
     _wake_due()
+
+
+def are_many_waking() -> bool:
+    return len(_waking) >= GATHER_THREADS_MIN
 
 
 def _wake_due() -> None:
