@@ -70,11 +70,17 @@ run = sync --file-system '$(logs)'; unset ONLY SKIP TIER MAKEFLAGS MAKEOVERRIDES
 	elif grep -q "Nothing to be done for .$1" '$(logs)/$1.log'; then result=FAILED note='it has no recipe'; \
 	elif note=$$(grep -aoPm 1 '(^|\.\.\. )skipped: \K.*' '$(logs)/$1.log'); then result=skipped; else result=passed; fi
 
+# The logs are long, and a CI service may keep only the end of the output.
+failure_lines := FAILED|panicked at|^error
+print_failures = for name in $$(awk '$$2 == "FAILED" { print $$1 }' $(summary)); do printf '\nFirst errors of %s\n' $$name; \
+	grep -aE --max-count 3 --after-context 8 '$(failure_lines)' '$(logs)'/$$name.log || true; done
+
 test-all: ## Run the suites of TIER='ci full' (root, an idle machine); ONLY='name name' SKIP='name name'
 	@$(if $(call missing,$(selected)),echo 'some suites will be skipped: this run $(call unmet,$(selected)); see make test-deps')
 	@mkdir -p '$(logs)' && : >$(summary) && echo 'logs: $(logs)/NAME.log'
 	$(foreach name,$(selected),@$(if $(call missing,$(name)),result=skipped note='$(call unmet,$(name))',$(call run,$(name))); \
 		printf '%-19s %-7s %5d s%s\n' $(name) $$result $$SECONDS "$${note:+  $$note}" | tee -a $(summary)$(newline))
+	@$(print_failures)
 	@awk 'NR == 1 { print "\nSummary" } { print; count[$$2]++; total += $$3 } END { printf "%-27s %5d s\n", "total", total; \
 		printf "%d passed, %d failed, %d skipped\n", count["passed"], count["FAILED"], count["skipped"]; \
 		exit count["passed"] < NR }' $(summary)

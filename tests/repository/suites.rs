@@ -51,6 +51,15 @@ fn a_run_continues_after_a_failure_and_gives_each_reason() {
 }
 
 #[test]
+fn the_cause_of_a_failure_is_repeated_before_the_summary() {
+    let noisy =
+        "$(call suite,noisy,full) := Fails\nnoisy: ; @echo FAILED: the cause; seq 100; false";
+    let (_, output) = make(noisy, "test-all ONLY=noisy");
+    let repeated = "First errors of noisy\nFAILED: the cause\n";
+    assert!(output.contains(repeated), "{output}");
+}
+
+#[test]
 fn only_a_run_whose_suites_all_pass_succeeds() {
     for (args, passes, text) in [
         ("test-all TIER=ci", true, "1 passed, 0 failed"),
