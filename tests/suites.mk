@@ -80,7 +80,7 @@ sim-mutants:
 	$(BUILD_DEBUG) --bin sim --features ticketing-sim/bugs
 	'$(DEBUG_DIR)'/sim --mutants --only '$(ONLY)'
 
-$(call suite,bench-cost,ci,valgrind) := Instructions and allocations per pair, against the published counts
+$(call suite,bench-cost,full,valgrind) := Instructions and allocations per pair, against the published counts
 bench-cost:
 	scripts/bench.sh cost
 
