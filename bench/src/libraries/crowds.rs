@@ -19,6 +19,8 @@ use crate::machine::{Repeats, with_steal};
 
 /// A large crowd has this many times the calls of a small one.
 const GROWTH: u32 = 10;
+/// Small crowds are repeated until they have made as many calls as a large one, or for this long.
+const SMALL_CROWDS_S: f64 = 1.0;
 const THREADS_MAX: u32 = 1_000;
 const PROCESSES_MAX: u32 = 100;
 const QUEUEING_TIMEOUT: Duration = Duration::from_secs(120);
@@ -73,8 +75,8 @@ pub fn measure(cluster: &Cluster, plan: &Plan<'_>, repeats: &mut Repeats) -> Res
     Ok(results)
 }
 
-/// Runs two small crowds and a large one in a new process. The first shows the memory that a small crowd needs,
-/// but its CPU time includes connecting, imports and compilers.
+/// Runs small crowds and a large one in a new process. The first shows the memory that a small crowd needs,
+/// but its CPU time includes imports and compilers.
 fn run_trial(
     cluster: &Cluster,
     plan: &Plan<'_>,
@@ -91,6 +93,8 @@ fn run_trial(
         Interface::Php | Interface::Cli => plan.calls.min(PROCESSES_MAX),
         _ => plan.calls,
     };
+    // On a fraction of a core, a new JVM needs longer to connect than a short wait lasts.
+    run_crowd(cluster, caller.as_mut(), Feature::OwnKey, 1)?;
     let idle_bytes = caller.pid().map(peak_bytes).transpose()?;
     let mut run = |calls: u32| -> Result<Cost> {
         let cpu_before = caller.cpu_time()?;
@@ -108,9 +112,19 @@ fn run_trial(
         })
     };
     let first = run(large_calls / GROWTH)?;
+    // One small crowd may fall between two garbage collections, and so pay for none.
+    let (mut small_crowds, mut seconds) = (Vec::new(), 0.0);
+    while small_crowds.len() < GROWTH as usize && seconds < SMALL_CROWDS_S {
+        let cost = run(large_calls / GROWTH)?;
+        seconds += cost.seconds;
+        small_crowds.push(cost);
+    }
+    let count = small_crowds.len() as f64;
     let small = Cost {
+        cpu_us: small_crowds.iter().map(|cost| cost.cpu_us).sum::<f64>() / count,
         memory_kb: first.memory_kb,
-        ..run(large_calls / GROWTH)?
+        seconds: seconds / count,
+        shed: first.shed + small_crowds.iter().map(|cost| cost.shed).sum::<u32>(),
     };
     let large = run(large_calls)?;
     Ok(Trial { small, large })
