@@ -1,9 +1,11 @@
 """Thousands of calls on one client, in virtual time or by counting."""
 
 import asyncio
+import gc
 import importlib.util
 import struct
 import threading
+import weakref
 from collections import Counter
 from itertools import pairwise
 from queue import SimpleQueue
@@ -14,6 +16,7 @@ from services import poll
 from ticketing_client import (
     AsyncClient,
     Config,
+    HeldError,
     IndeterminateError,
     QueuePosition,
     TimedOutError,
@@ -312,6 +315,23 @@ def test_commands_are_gathered_while_many_threads_wake(client, key, monkeypatch)
     monkeypatch.setattr(client._backend, "_wake", lambda: wakeups.append(None))
     assert client.acquire(key, lease=30, wait=60).release()
     assert not wakeups
+
+
+def test_a_refused_call_is_freed_without_the_garbage_collector(client, key):
+    def refused():
+        with pytest.raises(HeldError) as caught:
+            client.acquire(key, lease=30)
+        error = weakref.ref(caught.value)
+        del caught
+        return error
+
+    gc.disable()
+    try:
+        with client.acquire(key, lease=250):
+            error = refused()
+        assert error() is None
+    finally:
+        gc.enable()
 
 
 def test_a_grant_does_not_wait_for_the_callbacks_of_other_tasks(config, client, key):

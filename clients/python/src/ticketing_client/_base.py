@@ -73,6 +73,8 @@ class BaseClient:
                 backend.abandon(call)
             if isinstance(error, TicketingError):
                 outcome = error.outcome
+            # The error's traceback refers to the call. A cycle would keep both until a collection.
+            call.error = None
             raise
         finally:
             report = backend.report if backend else Reporter(self.config.on_event)
