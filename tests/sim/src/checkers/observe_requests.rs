@@ -386,6 +386,10 @@ impl Checkers {
         self.lost_grants.replied(token);
     }
 
+    pub fn socket_full(&mut self, socket: SocketId, until_us: Us) {
+        self.positions.socket_full(socket, until_us);
+    }
+
     pub fn disconnected(&mut self, socket: SocketId) {
         self.deadlines.disconnected(socket);
         self.positions.disconnected(socket);

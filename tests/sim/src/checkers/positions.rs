@@ -17,9 +17,13 @@ const INTERVAL_US_MIN: Us = 995 * MS;
 /// The time that an update may spend in slow cross-core channels.
 const DELAY_US_MAX: Us = SECOND;
 
-/// The attempts that await their final reply, by node, owner and request.
 #[derive(Debug, Default)]
-pub struct Positions(BTreeMap<(usize, Owner, u64), Waiting>);
+pub struct Positions {
+    /// The attempts that await their final reply, by node, owner and request.
+    attempts: BTreeMap<(usize, Owner, u64), Waiting>,
+    /// A socket is owed no update while it accepts no data.
+    full_until_us: BTreeMap<SocketId, Us>,
+}
 
 #[derive(Debug)]
 struct Waiting {
@@ -45,9 +49,11 @@ impl Positions {
             return;
         };
         // This attempt may replace one that had left the queue for a grant, and is owed no update.
-        let others = self.0.range_mut((node, owner, 0)..(node, owner, u64::MAX));
+        let others = self
+            .attempts
+            .range_mut((node, owner, 0)..(node, owner, u64::MAX));
         others.for_each(|(_, other)| other.outdated = None);
-        self.0.insert(id, waiting);
+        self.attempts.insert(id, waiting);
     }
 
     /// Returns whether this is an update.
@@ -58,7 +64,7 @@ impl Positions {
         ahead: u32,
         now_us: Us,
     ) -> Result<bool, String> {
-        let Some(waiting) = id_of(node, request).and_then(|id| self.0.get_mut(&id)) else {
+        let Some(waiting) = id_of(node, request).and_then(|id| self.attempts.get_mut(&id)) else {
             return Err(format!("{request} got Queued after its final reply"));
         };
         let before = waiting.reported;
@@ -82,9 +88,13 @@ impl Positions {
         for lock in table.locks(0).filter(|lock| lock.waiters > 0) {
             for (ahead, (_, owner)) in (0..).zip(table.waiters(lock.key_hash, lock.key)) {
                 let Some(owner) = owner else { continue };
-                let attempts = self.0.range_mut((node, owner, 0)..(node, owner, u64::MAX));
+                let attempts = self
+                    .attempts
+                    .range_mut((node, owner, 0)..(node, owner, u64::MAX));
                 for ((.., request), waiting) in attempts.filter(|(_, it)| it.watches) {
-                    if is_late || waiting.reported.is_none_or(|(at, _)| at == ahead) {
+                    let full_until_us = self.full_until_us.get(&waiting.socket);
+                    let is_full = full_until_us.is_some_and(|until_us| now_us < *until_us);
+                    if is_late || is_full || waiting.reported.is_none_or(|(at, _)| at == ahead) {
                         waiting.outdated = None;
                         continue;
                     }
@@ -102,15 +112,19 @@ impl Positions {
     }
 
     pub fn finished(&mut self, node: usize, request: &Request) {
-        id_of(node, request).and_then(|id| self.0.remove(&id));
+        id_of(node, request).and_then(|id| self.attempts.remove(&id));
+    }
+
+    pub fn socket_full(&mut self, socket: SocketId, until_us: Us) {
+        self.full_until_us.insert(socket, until_us);
     }
 
     pub fn disconnected(&mut self, socket: SocketId) {
-        self.0.retain(|_, it| it.socket != socket);
+        self.attempts.retain(|_, it| it.socket != socket);
     }
 
     pub fn ended(&mut self, node: usize) {
-        self.0.retain(|(of, ..), _| *of != node);
+        self.attempts.retain(|(of, ..), _| *of != node);
     }
 }
 

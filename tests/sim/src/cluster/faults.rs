@@ -153,6 +153,7 @@ impl Sim {
         match fault {
             Fault::SlowClient => {
                 self.sockets[socket].full_until_us = until_us;
+                self.checkers.socket_full(socket, until_us);
                 self.events.at(until_us, Event::Writable(socket));
             }
             Fault::DelayedFlow => {
