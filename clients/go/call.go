@@ -57,7 +57,7 @@ type call struct {
 	position    Position // the newest one
 	hasPosition bool     // OnQueued has not received it yet
 	inCallback  bool
-	turn        *list.Element // in turns.queue
+	turn        *list.Element // in turns.front or turns.back
 
 	events     chan struct{} // signals the caller's turn to run OnQueued, and is closed when the call ends
 	err        error

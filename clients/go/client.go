@@ -104,10 +104,13 @@ func newClient(config *Config) *Client {
 		changed:  make(chan struct{}),
 		calls:    map[*call]struct{}{},
 		untaken:  map[*call]struct{}{},
+		turns:    turns{burst: map[*call]struct{}{}},
 		leader:   slotUnknown,
 	}
 	c.connections, c.disconnect = context.WithCancelCause(context.Background())
 	c.sweeper = time.AfterFunc(math.MaxInt64, c.sweep)
+	c.turns.timer = time.AfterFunc(math.MaxInt64, c.resumeTurns)
+	c.turns.timer.Stop()
 	rand.Read(c.id[:])
 	c.hook.onPanic = func(value any) { c.log(slog.LevelError, "OnEvent panicked", "panic", value) }
 	c.hook.onDrops = func(count int) { c.log(slog.LevelWarn, "OnEvent is too slow", "dropped", count) }

@@ -27,6 +27,8 @@ const (
 	maxDiscoveredLinks = 2 * maxSlots
 	// The events that wait for a slow hook or logger.
 	maxEvents = 16_384
+	// A waiter with fewer than this many ahead is near the front.
+	frontWaiters = 100
 
 	// The server's default limits on unanswered requests per connection. Further requests wait in
 	// the client.
@@ -75,9 +77,9 @@ const (
 	maxCatchUps     = 600
 	// How long to wait for the rest of a backlog, which TCP may have to retransmit.
 	floodTail = time.Second
-	// After delivering positions for positionSlice or more, the client pauses them for as long.
+	// A burst starts callbacks for positionSlice, and waits for them until maxPositionBurst.
 	positionSlice    = time.Millisecond
-	maxPositionPause = 250 * time.Millisecond
+	maxPositionBurst = time.Second
 	// How long Close waits for the hook and the logger.
 	eventFlushTimeout = time.Second
 )
