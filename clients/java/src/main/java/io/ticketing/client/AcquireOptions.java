@@ -64,7 +64,7 @@ public final class AcquireOptions {
   /**
    * Calls {@code onQueued} when the acquire joins the wait queue or resumes, and then at most once
    * a second as its position changes. A slow callback skips positions. It runs on the caller's
-   * thread, or on a worker thread for an asynchronous acquire. Those take turns, 8 at a time. If it
+   * thread, or on a worker thread for an asynchronous acquire. Waiters take turns at it. If it
    * throws, the acquire fails with that exception.
    */
   public AcquireOptions withOnQueued(Consumer<QueuePosition> onQueued) {

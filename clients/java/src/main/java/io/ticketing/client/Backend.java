@@ -22,7 +22,7 @@ abstract class Backend {
 
   Backend(ThreadFactory threads, Consumer<? super Event> hook) {
     workers = new Workers(threads, Limits.WORKERS_MAX);
-    turns = new Turns(workers);
+    turns = new Turns(Driver::now, workers::schedule);
     reporter = new Reporter(workers, hook);
   }
 

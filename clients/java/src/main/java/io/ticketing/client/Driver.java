@@ -121,7 +121,6 @@ final class Driver extends Backend {
   void supervise() {
     try {
       workers.repair();
-      turns.repair();
       update(this::reapConnections);
       if (timerAt <= now()) {
         update(this::handleTimeout);

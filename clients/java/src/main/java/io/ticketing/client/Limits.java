@@ -84,11 +84,22 @@ final class Limits {
   /** How long an asynchronous result waits for its acquire's {@code onQueued} to return. */
   static final long ON_QUEUED_GRACE_NS = 250 * NS_PER_MS;
 
-  /** How many {@code onQueued} callbacks of asynchronous acquires run at once. */
-  static final int CALLBACKS_MAX = 8;
+  /** A waiter with fewer than this many ahead is near the front. */
+  static final int FRONT_WAITERS = 100;
 
-  /** If none of them returns for this long, one more may run. */
-  static final long CALLBACK_STUCK_NS = 1_000 * NS_PER_MS;
+  /** How many {@code onQueued} callbacks start at once. */
+  static final int BURST_CALLBACKS_MIN = 8;
+
+  static final int BURST_CALLBACKS_MAX = 64;
+
+  /** A burst that is shorter than this needs no pause. */
+  static final long BURST_UNPAUSED_NS = NS_PER_MS;
+
+  /** After a burst that is shorter than this, the next is larger. */
+  static final long BURST_QUICK_NS = 125 * NS_PER_MS;
+
+  /** The longest wait for a burst's callbacks, and the longest pause. */
+  static final long BURST_MAX_NS = 1_000 * NS_PER_MS;
 
   /** Events that wait for the hook and, separately, messages that wait for the logger. */
   static final int EVENTS_MAX = 16_384;

@@ -3,6 +3,7 @@ package io.ticketing.client;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import io.ticketing.client.Call.Acquire;
+import io.ticketing.client.Turns.Turn;
 import java.time.Duration;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
@@ -17,7 +18,6 @@ import java.util.function.BooleanSupplier;
 final class Waiter {
   private final Backend backend;
   private final Executor executor;
-  private final Executor turns;
   private final Acquire call;
   private final long startedAt = Driver.now();
   private final Promise<Ticket> result = new Promise<>();
@@ -30,7 +30,7 @@ final class Waiter {
   /** The newest position, until {@code onQueued} gets it. */
   private final AtomicReference<QueuePosition> undelivered = new AtomicReference<>();
 
-  private final Runnable turn = this::takeTurn;
+  private final Turn turn;
 
   /** Set from the request for a turn until its end. */
   private final AtomicBoolean hasTurn = new AtomicBoolean();
@@ -38,17 +38,16 @@ final class Waiter {
   /** Done unless {@code onQueued} is running. */
   private volatile CompletableFuture<Void> notified = CompletableFuture.completedFuture(null);
 
-  private Waiter(
-      Backend backend, Keys keys, AcquireOptions options, Executor executor, Executor turns) {
+  private Waiter(Backend backend, Keys keys, AcquireOptions options, Executor executor) {
     this.backend = backend;
     this.executor = executor;
-    this.turns = turns;
+    turn = new Turn(executor, this::takeTurn);
     call = new Acquire(keys, options, this::onQueued, startedAt);
     call.ended.thenRun(this::onEnded);
   }
 
   static CompletableFuture<Ticket> start(Backend backend, Keys keys, AcquireOptions options) {
-    var waiter = new Waiter(backend, keys, options, backend.workers, backend.turns);
+    var waiter = new Waiter(backend, keys, options, backend.workers);
     backend.acquire(waiter.call);
     return waiter.result;
   }
@@ -57,7 +56,7 @@ final class Waiter {
       throws InterruptedException {
     // This thread is the call's executor, so the call needs no worker.
     var tasks = new LinkedBlockingQueue<Runnable>();
-    var waiter = new Waiter(backend, keys, options, tasks::add, tasks::add);
+    var waiter = new Waiter(backend, keys, options, tasks::add);
     try {
       if (!Thread.currentThread().isInterrupted()) {
         backend.acquire(waiter.call);
@@ -89,8 +88,14 @@ final class Waiter {
   }
 
   private void requestTurn() {
-    if (undelivered.get() != null && hasTurn.compareAndSet(false, true)) {
-      turns.execute(turn);
+    QueuePosition position = undelivered.get();
+    if (position == null) {
+      return;
+    }
+    if (hasTurn.compareAndSet(false, true)) {
+      backend.turns.request(turn, position);
+    } else {
+      backend.turns.move(turn, position);
     }
   }
 
@@ -108,6 +113,7 @@ final class Waiter {
       }
     } finally {
       notified.complete(null);
+      backend.turns.end(turn);
       hasTurn.set(false);
     }
     requestTurn();
@@ -117,10 +123,10 @@ final class Waiter {
     if (call.error != null) {
       report(call.error.outcome());
     }
-    if (hasTurn.get()) {
-      backend.turns.withdraw(turn);
-    }
     var running = notified;
+    if (call.options.onQueued != null) {
+      running.thenRun(() -> backend.turns.withdraw(turn));
+    }
     if (!running.isDone()) {
       backend.workers.schedule(Limits.ON_QUEUED_GRACE_NS, () -> executor.execute(this::deliver));
     }
