@@ -108,6 +108,16 @@ def test_a_newer_position_replaces_an_undelivered_one():
     assert call.take_position() is None
 
 
+def test_the_front_of_a_queue_alternates_with_the_back():
+    crowd = Crowd(100)
+    for call in crowd.calls:
+        crowd.send_position(call, limits.FRONT_WAITERS)
+    for call in crowd.calls[-2:]:
+        crowd.send_position(call, limits.FRONT_WAITERS - 1)
+    crowd.core.pacer.wake_slice(0)
+    assert [crowd.calls.index(call) for call in crowd.woken[:6]] == [98, 0, 99, 1, 2, 3]
+
+
 def test_grants_overtake_positions_and_end_them():
     crowd = Crowd(100)
     for call in crowd.calls:

@@ -27,6 +27,8 @@ export const RESULTS_PER_TURN_MAX = 256;
 /** After delivering positions for this long or more, the client pauses them for as long. */
 export const POSITION_SLICE_MS = 1;
 export const POSITION_PAUSE_MAX_MS = 250;
+/** A waiter with fewer than this many ahead is near the front. */
+export const FRONT_WAITERS = 100;
 export const DEADLINE_RESOLUTION_MS = 10;
 
 /** Limits a client's concurrent acquires and, separately, its releases and Cancels. */

@@ -1,5 +1,6 @@
 //! Many waiters in one client, which is slow or falls behind.
 
+use std::ops::Range;
 use std::thread::sleep;
 
 use ticketing_harness::{FaultProxy, RawClient, Signal, millis};
@@ -15,10 +16,10 @@ const WAIT_MAX_MS: u64 = 255_000;
 /// One callback for each of the waiters takes longer than the runner waits for an event.
 const CALLBACK_MS: u64 = 100;
 
-/// Encodes `count` positions for each request, down to 0.
-fn positions(requests: &[Request<'_>], count: u32) -> Vec<u8> {
+/// Encodes these positions for each request, in descending order.
+fn positions(requests: &[Request<'_>], aheads: Range<u32>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for ahead in (0..count).rev() {
+    for ahead in aheads.rev() {
         for request in requests {
             let reply = ExtReply::Queued {
                 request_id: request.id,
@@ -45,7 +46,7 @@ fn slow_callbacks_delay_no_other_call_and_stop_when_their_acquires_end() {
     let waiters = script.next_many(WAITERS);
     let call = client.without_callback(&["other"]);
     let request = script.next();
-    request.send(&positions(&waiters, 3));
+    request.send(&positions(&waiters, 0..3));
     request.grant(7, 0);
     let release = client.release(&call.ticket());
     script.confirm_release(&["other"], 7);
@@ -59,7 +60,7 @@ fn every_waiter_gets_its_newest_position() {
     let (script, client) = Script::single(false);
     let calls = [(); 200].map(|()| client.acquire(&["k"]));
     let waiters = script.next_many(calls.len());
-    waiters[0].send(&positions(&waiters, 20));
+    waiters[0].send(&positions(&waiters, 0..20));
     for call in calls {
         let mut previous = call.queued();
         while previous > 0 {
@@ -68,6 +69,21 @@ fn every_waiter_gets_its_newest_position() {
             previous = ahead;
         }
     }
+}
+
+#[test]
+fn waiter_that_reaches_the_front_does_not_await_the_callbacks_of_those_far_back() {
+    let (script, client) = Script::single(false);
+    let crowd = client.crowd(WAITERS, CALLBACK_MS, WAIT_MAX_MS, "k");
+    let mut waiters = script.next_many(WAITERS);
+    let call = client.acquire(&["other"]);
+    waiters.push(script.next());
+    let mut bytes = positions(&waiters, 500..501);
+    bytes.extend(positions(&waiters[WAITERS..], 0..1));
+    waiters[0].send(&bytes);
+    while call.queued() > 0 {}
+    waiters[0].send(&timeouts(&waiters));
+    crowd.all_end_as("timed_out", WAITERS);
 }
 
 #[test]
@@ -82,7 +98,7 @@ fn backlog_of_a_paused_client_is_read_before_its_deadlines_are_judged() {
     let release = client.release(&ticket);
     let request = script.next();
     client.signal(Signal::STOP);
-    request.send(&positions(&waiters, 600));
+    request.send(&positions(&waiters, 0..600));
     sleep(millis(WAIT_MS + 500));
     client.signal(Signal::CONT);
     // The end of a backlog can be late, because TCP has to retransmit what the full socket dropped.

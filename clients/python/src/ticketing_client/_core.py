@@ -399,9 +399,8 @@ class Core:
             call.sequence = sequence
         call.pause_s = limits.RETRY_MIN_S
         call.position = ahead, wait_ms
-        if call.reports_position and not call.has_new_position:
-            call.has_new_position = True
-            self.pacer.add(call)
+        if call.reports_position:
+            self.pacer.offer(call, ahead)
 
     def _on_grant(self, link: Link, request: Request, token: int, queued_ms: int) -> None:
         """The safety rule: accept a grant only for the latest attempt of a pending acquire."""

@@ -63,6 +63,8 @@ CATCH_UP_S = 1.0
 # The longest that a backlog postpones a deadline.
 LAG_MAX_S = 10.0
 
+# A waiter with fewer than this many ahead is near the front.
+FRONT_WAITERS = 100
 # Waiters that are woken for their positions at once.
 POSITION_SLICE_MAX = 16
 # The least time charged for waking one of them, and the longest wait for the slice to be noticed.

@@ -18,7 +18,10 @@ class Pacer:
     def __init__(self) -> None:
         # The waiters with an undelivered position. Deferred ones were woken during a pause.
         self._deferred: OrderedDict[Acquire, None] = OrderedDict()
-        self._backlog: OrderedDict[Acquire, None] = OrderedDict()
+        # Those near the front of their key's queue alternate with the others.
+        self._front: OrderedDict[Acquire, None] = OrderedDict()
+        self._back: OrderedDict[Acquire, None] = OrderedDict()
+        self._is_back_next = False
         self._slice_at = self._call_ended_at = -NEVER
         # Until when to wait for the last slice to be noticed, which a blocked event loop delays.
         self._unnoticed_until = -NEVER
@@ -28,8 +31,14 @@ class Pacer:
 
     # On the I/O thread
 
-    def add(self, call: Acquire) -> None:
-        self._backlog[call] = None
+    def offer(self, call: Acquire, ahead: int) -> None:
+        """Note a waiter's new position. It keeps its turn, unless it has reached the front."""
+        is_front = ahead < limits.FRONT_WAITERS
+        if not call.has_new_position:
+            call.has_new_position = True
+            (self._front if is_front else self._back)[call] = None
+        elif is_front and call in self._back:
+            self._front[call] = self._back.pop(call)
 
     def defer(self, call: Acquire) -> None:
         """Keep the turn of a waiter that `begin` has refused."""
@@ -40,10 +49,13 @@ class Pacer:
         self._call_ended_at = now
         if call.has_new_position:
             self._deferred.pop(call, None)
-            self._backlog.pop(call, None)
+            self._front.pop(call, None)
+            self._back.pop(call, None)
 
     def next_timeout(self) -> float:
-        return max(self._slice_at, self._paused_until) if self._backlog or self._deferred else NEVER
+        if self._front or self._back or self._deferred:
+            return max(self._slice_at, self._paused_until)
+        return NEVER
 
     def wake_slice(self, now: float) -> None:
         if now < self.next_timeout():
@@ -51,13 +63,19 @@ class Pacer:
         if now < max(self._unnoticed_until, self._reserved_until):
             self._slice_at = now + limits.POLL_S
             return
-        count = min(len(self._deferred) + len(self._backlog), limits.POSITION_SLICE_MAX)
+        waiting = len(self._deferred) + len(self._front) + len(self._back)
+        count = min(waiting, limits.POSITION_SLICE_MAX)
         self._slice_at = now + count * limits.POSITION_COST_S / self._share(now)
         self._unnoticed_until = now + limits.POSITION_NOTICE_S
         for _ in range(count):
-            call, _ = (self._deferred or self._backlog).popitem(last=False)
+            call, _ = (self._deferred or self._alternate()).popitem(last=False)
             call.woken_at = now
             call.notify(POSITION)
+
+    def _alternate(self) -> OrderedDict[Acquire, None]:
+        preferred = self._back if self._is_back_next else self._front
+        self._is_back_next = not self._is_back_next
+        return preferred or self._front or self._back
 
     # In a waiter's task or thread
 

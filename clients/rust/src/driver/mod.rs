@@ -318,15 +318,12 @@ impl State {
         mailbox.event
     }
 
-    /// A newer position keeps the turn of the one that it replaces.
     fn offer_position(&mut self, id: CallId, position: QueuePosition) {
         if let Some(mailbox) = self.mailboxes.get_mut(&id)
             && mailbox.wants_position
         {
-            let turn = match mailbox.position {
-                Some((turn, _)) => turn,
-                None => self.turns.request(id),
-            };
+            let earlier = mailbox.position.map(|(turn, _)| turn);
+            let turn = self.turns.request(id, position.ahead, earlier);
             mailbox.position = Some((turn, position));
         }
     }
