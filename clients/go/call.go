@@ -56,6 +56,7 @@ type call struct {
 
 	position    Position // the newest one
 	hasPosition bool     // OnQueued has not received it yet
+	hasTurn     bool     // the caller was woken for OnQueued, which has not returned yet
 	inCallback  bool
 	turn        *list.Element // in turns.front or turns.back
 
@@ -299,7 +300,7 @@ func (c *Client) finish(call *call, err error) {
 		call.ticket.report()
 	}
 	close(call.events)
-	c.endTurn(call)
+	c.turns.withdraw(call)
 	if c.closed && len(c.calls) == 0 {
 		c.notifyChanged()
 	}

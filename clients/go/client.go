@@ -104,7 +104,7 @@ func newClient(config *Config) *Client {
 		changed:  make(chan struct{}),
 		calls:    map[*call]struct{}{},
 		untaken:  map[*call]struct{}{},
-		turns:    turns{burst: map[*call]struct{}{}},
+		turns:    turns{bursts: newBursts()},
 		leader:   slotUnknown,
 	}
 	c.connections, c.disconnect = context.WithCancelCause(context.Background())

@@ -154,7 +154,7 @@ func TestPanicInOnQueuedLeavesTheQueue(t *testing.T) {
 }
 
 func TestBlockedOnQueuedDeniesNoWaiterItsTurn(t *testing.T) {
-	const waiters = 100
+	const waiters = minBurstSize + 1
 	client := connect(t)
 	hold(t, client)
 	ctx, cancel := context.WithCancel(t.Context())

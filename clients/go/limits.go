@@ -29,6 +29,9 @@ const (
 	maxEvents = 16_384
 	// A waiter with fewer than this many ahead is near the front.
 	frontWaiters = 100
+	// How many calls of OnQueued run at once.
+	minBurstSize = 8
+	maxBurstSize = 128
 
 	// The server's default limits on unanswered requests per connection. Further requests wait in
 	// the client.
@@ -77,9 +80,11 @@ const (
 	maxCatchUps     = 600
 	// How long to wait for the rest of a backlog, which TCP may have to retransmit.
 	floodTail = time.Second
-	// A burst starts callbacks for positionSlice, and waits for them until maxPositionBurst.
-	positionSlice    = time.Millisecond
-	maxPositionBurst = time.Second
+	// The durations of a burst of callbacks: one that needs no pause, one after which the next may
+	// be larger, and one after which its callbacks are stuck.
+	minBurstPause = time.Millisecond
+	quickBurst    = 125 * time.Millisecond
+	maxBurst      = time.Second
 	// How long Close waits for the hook and the logger.
 	eventFlushTimeout = time.Second
 )
