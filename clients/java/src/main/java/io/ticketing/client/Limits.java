@@ -87,15 +87,15 @@ final class Limits {
   /** A waiter with fewer than this many ahead is near the front. */
   static final int FRONT_WAITERS = 100;
 
-  /** How many {@code onQueued} callbacks start at once. */
-  static final int BURST_CALLBACKS_MIN = 8;
+  /** How many {@code onQueued} callbacks run at once. */
+  static final int BURST_SIZE_MIN = 8;
 
-  static final int BURST_CALLBACKS_MAX = 64;
+  static final int BURST_SIZE_MAX = 128;
 
   /** A burst that is shorter than this needs no pause. */
-  static final long BURST_UNPAUSED_NS = NS_PER_MS;
+  static final long BURST_PAUSE_MIN_NS = NS_PER_MS;
 
-  /** After a burst that is shorter than this, the next is larger. */
+  /** After a burst that is shorter than this, the next may be larger. */
   static final long BURST_QUICK_NS = 125 * NS_PER_MS;
 
   /** The longest wait for a burst's callbacks, and the longest pause. */

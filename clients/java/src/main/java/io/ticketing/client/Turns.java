@@ -1,6 +1,5 @@
 package io.ticketing.client;
 
-import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.Set;
 import java.util.concurrent.Executor;
@@ -12,10 +11,6 @@ import java.util.function.LongSupplier;
 /**
  * Paces the {@code onQueued} callbacks. On their own, a crowd's callbacks would occupy thousands of
  * threads, and results would queue behind them.
- *
- * <p>Callbacks start in bursts. Once those of a burst have returned, none runs for as long as the
- * burst took. The next holders are often the ones in their callbacks, so without that pause a queue
- * would move no faster than the callbacks. A quick burst makes the next one larger.
  */
 final class Turns {
   /** One waiter's place among the turns. */
@@ -40,15 +35,7 @@ final class Turns {
   private final Set<Turn> back = new LinkedHashSet<>();
   private boolean isBackNext;
 
-  /** The turns of the latest burst that have not ended. */
-  private final Set<Turn> burst = new HashSet<>();
-
-  /** Those of earlier bursts. */
-  private final Set<Turn> stuck = new HashSet<>();
-
-  private int burstSize = Limits.BURST_CALLBACKS_MIN;
-  private long startedAt;
-  private long pausedUntil;
+  private final Bursts bursts = new Bursts();
   private Future<?> timer;
   private long timerAt;
 
@@ -79,7 +66,7 @@ final class Turns {
   }
 
   void end(Turn turn) {
-    update(() -> remove(turn));
+    update(() -> bursts.end(turn, clock.getAsLong()));
   }
 
   /** Ends the turn, and refuses further requests. Its callback must not be running. */
@@ -89,7 +76,7 @@ final class Turns {
           turn.isWithdrawn = true;
           front.remove(turn);
           back.remove(turn);
-          remove(turn);
+          bursts.end(turn, clock.getAsLong());
         });
   }
 
@@ -107,65 +94,32 @@ final class Turns {
     }
   }
 
-  private void remove(Turn turn) {
-    stuck.remove(turn);
-    if (burst.remove(turn) && burst.isEmpty()) {
-      endBurst();
-    }
-  }
-
+  /** Starts the callbacks that may start, and sets the timer for the others. */
   private void advance() {
-    if (!hasRequests()) {
-      return;
-    }
     long now = clock.getAsLong();
-    if (!burst.isEmpty() && now >= startedAt + Limits.BURST_MAX_NS) {
-      endBurst();
-    }
-    long startAt = burst.isEmpty() ? pausedUntil : startedAt + Limits.BURST_MAX_NS;
-    if (now >= startAt) {
-      startBurst(now);
-      startAt = now + Limits.BURST_MAX_NS;
-    }
-    if (hasRequests() && startAt != timerAt) {
-      if (timer != null) {
-        timer.cancel(false);
+    while (!front.isEmpty() || !back.isEmpty()) {
+      long startAt = bursts.nextStart(now);
+      if (now < startAt) {
+        setTimer(startAt, now);
+        return;
       }
-      timer = scheduler.apply(startAt - now, () -> update(() -> {}));
-      timerAt = startAt;
-    }
-  }
-
-  private boolean hasRequests() {
-    return !front.isEmpty() || !back.isEmpty();
-  }
-
-  private void startBurst(long now) {
-    startedAt = now;
-    int size = Math.max(1, burstSize - stuck.size());
-    while (burst.size() < size && hasRequests()) {
       Set<Turn> waiting = front.isEmpty() || (isBackNext && !back.isEmpty()) ? back : front;
       isBackNext = !isBackNext;
       Turn turn = waiting.iterator().next();
       waiting.remove(turn);
-      burst.add(turn);
+      bursts.start(turn, now);
       turn.executor.execute(turn.callback);
     }
   }
 
-  private void endBurst() {
-    long now = clock.getAsLong();
-    long tookNs = now - startedAt;
-    stuck.addAll(burst);
-    burst.clear();
-    if (tookNs >= Limits.BURST_UNPAUSED_NS) {
-      pausedUntil = now + Math.min(tookNs, Limits.BURST_MAX_NS);
+  private void setTimer(long at, long now) {
+    if (at == timerAt) {
+      return;
     }
-    // Only a burst that left others waiting shows whether a larger one is affordable.
-    boolean grows = tookNs < Limits.BURST_QUICK_NS && hasRequests();
-    burstSize =
-        grows
-            ? Math.min(2 * burstSize, Limits.BURST_CALLBACKS_MAX)
-            : Math.max(burstSize / 2, Limits.BURST_CALLBACKS_MIN);
+    if (timer != null) {
+      timer.cancel(false);
+    }
+    timer = scheduler.apply(at - now, () -> update(() -> {}));
+    timerAt = at;
   }
 }

@@ -72,7 +72,7 @@ class StallTest extends ServerFixture {
     var options = OPTIONS.withOnQueued(position -> block());
     var futures =
         Stream.generate(() -> client.acquireAsync(key, options))
-            .limit(Limits.BURST_CALLBACKS_MIN + 1)
+            .limit(Limits.BURST_SIZE_MIN + 1)
             .toList();
     blocked.acquire(futures.size());
     futures.forEach(future -> future.cancel(false));

@@ -56,45 +56,48 @@ class TurnsTest {
   }
 
   @Test
-  void noCallbackRunsForAsLongAsTheBurstTookAndQuickBurstsGrow() {
+  void burstsArePausedAndGrowWhileTheirCallbacksOverlap() {
     request(1_000, 0);
     var sizes = new ArrayList<Integer>();
-    for (long ms : new long[] {50, 50, 50, 50, 500, 500, 500, 500}) {
+    for (long ms : new long[] {200, 200, 200, 200, 200, 400, 400, 400, 400, 600}) {
       endCallbacksAfter(ms);
       assertEquals(List.of(), running);
       assertEquals(ms, runTimer());
       sizes.add(running.size());
     }
-    assertEquals(List.of(16, 32, 64, 64, 32, 16, 8, 8), sizes);
+    assertEquals(List.of(16, 32, 64, 128, 128, 64, 32, 16, 8, 8), sizes);
   }
 
   @Test
   void theFrontOfAQueueAlternatesWithTheBack() {
     request(100, BACK);
-    turns.move(waiters.get(1), position(BACK));
+    turns.move(waiters.get(8), position(BACK));
     turns.move(waiters.get(98), position(BACK - 1));
     turns.move(waiters.get(99), position(BACK - 1));
     endCallbacksAfter(0);
-    assertEquals(List.of(1, 98, 2, 99, 3, 4), running.subList(0, 6));
+    assertEquals(List.of(98, 8, 99, 9, 10, 11), running.subList(0, 6));
   }
 
   @Test
   void stuckCallbacksAreJoinedByOneAtATime() {
     request(100, 0);
-    for (int count : new int[] {8, 9, 10}) {
+    for (int count : new int[] {9, 10, 11}) {
       assertEquals(2_000, runTimer() + runTimer());
       assertEquals(count, running.size());
     }
+    endCallbacksAfter(0);
+    assertEquals(1_000, runTimer());
   }
 
   @Test
   void aWithdrawnTurnIsNeitherAwaitedNorGivenAgain() {
-    request(3, 0);
-    running.clear();
-    turns.withdraw(waiters.get(1));
+    request(10, 0);
+    running.remove(0);
     turns.withdraw(waiters.get(0));
+    turns.withdraw(waiters.get(8));
     turns.request(waiters.get(0), position(0));
-    assertEquals(List.of(2), running);
+    endCallbacksAfter(0);
+    assertEquals(List.of(9), running);
     endCallbacksAfter(0);
     assertEquals(List.of(), running);
   }
