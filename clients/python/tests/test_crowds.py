@@ -80,14 +80,14 @@ class Crowd:
             pacer.wake_slice(time)
             while self.woken:
                 call = self.woken.pop(0)
-                if not pacer.begin(time, call.woken_at):
+                if not pacer.begin(call, time):
                     pacer.defer(call)
                     continue
                 call.take_position()
                 self.core.now = time
                 yield time, call
                 time += cost_s
-                pacer.end(time, cost_s)
+                pacer.end(call, time, cost_s)
 
     def acquire(self):
         call = Acquire(KEYS, self.core.now, lease=1, wait=WAIT_S, min_work=0, dismissible=False)
@@ -145,7 +145,7 @@ def test_a_slice_that_was_slow_to_wake_delays_the_next():
         crowd.send_position(call, 1)
     pacer = crowd.core.pacer
     pacer.wake_slice(0)
-    assert pacer.begin(0.08, crowd.woken[0].woken_at)
+    assert pacer.begin(crowd.woken[0], 0.08)
     assert pacer.next_timeout() == 0.08 / limits.CALLBACK_SHARE_IDLE
 
 
@@ -168,16 +168,44 @@ def test_slow_callbacks_take_turns_and_only_their_share_of_the_time(cost_s, is_b
 
 def test_threads_overlap_only_callbacks_that_use_little_cpu():
     def begin(time):
-        return pacer.begin(time, woken_at=time)
+        return [pacer.begin(call, time) for call in (first, second)]
 
-    pacer = Crowd(0).core.pacer
-    assert [begin(0), begin(0)] == [True, False]
+    crowd = Crowd(2)
+    pacer, (first, second) = crowd.core.pacer, crowd.calls
+    assert begin(0) == [True, False]
+    pacer.end(first, 0, cost_s=0)
     for _ in range(10):
-        pacer.end(0, cost_s=0)
-    assert [begin(0), begin(0)] == [True, True]
-    pacer.end(1, cost_s=0.05)
-    assert [begin(2), begin(2)] == [True, False]
-    assert begin(2 + limits.CALLBACK_PAUSE_MAX_S), "a blocked callback stops the others"
+        pacer.begin(first, 0)
+        pacer.end(first, 0, cost_s=0)
+    assert begin(0) == [True, True]
+    pacer.end(first, 0.1, cost_s=0)
+    pacer.end(second, 0.1, cost_s=0.05)
+    assert begin(2) == [True, False]
+    assert pacer.begin(second, 2 + limits.CALLBACK_PAUSE_MAX_S), "a blocked one stops the others"
+
+
+@pytest.mark.parametrize(
+    "duration_s, sizes",
+    [
+        (lambda size: 0.2, [8, 16, 32, 64, 128, 128]),
+        (lambda size: 0.01 * size, [8, 16, 8, 16]),
+        (lambda size: 0.6, [8, 8]),
+    ],
+    ids=["overlapping", "under a mutex", "slow"],
+)
+def test_callbacks_that_block_threads_run_in_bursts_with_pauses(duration_s, sizes):
+    crowd, time = Crowd(200), 0
+    pacer = crowd.core.pacer
+    for _ in range(10):
+        pacer.begin(crowd.calls[0], time)
+        pacer.end(crowd.calls[0], time, cost_s=0)
+    for size in sizes:
+        running = [call for call in crowd.calls if pacer.begin(call, time)]
+        assert len(running) == size
+        for call in running:
+            pacer.end(call, time + duration_s(size), cost_s=0)
+        assert not pacer.begin(running[0], time + 1.99 * duration_s(size))
+        time += 2.01 * duration_s(size)
 
 
 def test_a_reply_in_a_backlog_beats_the_deadline():
@@ -351,7 +379,7 @@ def test_a_grant_does_not_wait_for_the_callbacks_of_other_tasks(config, client, 
         if len(callbacks) == 1:
             holder.release()
             poll(lambda: aclient._backend._core._unclaimed or None)
-        sleep(2 * limits.CALLBACK_BURST_S)
+        sleep(2 * limits.CALLBACK_CREDIT_S)
 
     async def scenario():
         async with aclient:

@@ -65,7 +65,7 @@ class Driver(Backend):
         if call.has_ended():
             return
         pacer = self._core.pacer
-        if not pacer.begin(now(), call.woken_at):
+        if not pacer.begin(call, now()):
             self._submit(pacer.defer, call)
             return
         clock = blocking_clock()
@@ -73,7 +73,7 @@ class Driver(Backend):
         try:
             super().deliver_position(call, on_queued)
         finally:
-            pacer.end(now(), clock() - started_at)
+            pacer.end(call, now(), clock() - started_at)
 
     def claim(self, call: Acquire) -> bool:
         return self._core.claim(call)

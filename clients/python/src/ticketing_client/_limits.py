@@ -74,10 +74,18 @@ POSITION_NOTICE_S = 0.1
 CALLBACK_SHARE_BUSY = 0.2
 CALLBACK_SHARE_IDLE = 0.5
 BUSY_S = 1.0
-CALLBACK_BURST_S = 0.001
+CALLBACK_CREDIT_S = 0.001
 CALLBACK_PAUSE_MAX_S = 1.0
 # The cost that is assumed until a callback has been measured.
 CALLBACK_FIRST_COST_S = 0.05
+# How many callbacks run at once.
+BURST_SIZE_MIN = 8
+BURST_SIZE_MAX = 128
+# The durations of a burst of callbacks: one that needs no pause, one after which the next may be
+# larger, and one after which its callbacks are stuck.
+BURST_PAUSE_MIN_S = 0.001
+BURST_QUICK_S = 0.125
+BURST_MAX_S = 1.0
 
 # A caller waits twice this long for the I/O thread beyond the call's deadline. That thread may be
 # reading a backlog, or compete with thousands of others for the interpreter lock.

@@ -8,6 +8,7 @@ callbacks get only a share of the time. A waiter reads its newest position when 
 from collections import OrderedDict
 
 from . import _limits as limits
+from ._bursts import Bursts
 from ._calls import POSITION, Acquire
 from ._limits import NEVER
 
@@ -28,6 +29,8 @@ class Pacer:
         # The pause that finished callbacks have earned, and the one that a running one may earn.
         self._paused_until = self._reserved_until = -NEVER
         self._expected_cost_s = limits.CALLBACK_FIRST_COST_S
+        # A callback that blocks a thread costs nothing, but its waiter may be the next holder.
+        self._bursts = Bursts()
 
     # On the I/O thread
 
@@ -60,7 +63,7 @@ class Pacer:
     def wake_slice(self, now: float) -> None:
         if now < self.next_timeout():
             return
-        if now < max(self._unnoticed_until, self._reserved_until):
+        if now < max(self._unnoticed_until, self._reserved_until) or not self._bursts.admits(now):
             self._slice_at = now + limits.POLL_S
             return
         waiting = len(self._deferred) + len(self._front) + len(self._back)
@@ -79,27 +82,29 @@ class Pacer:
 
     # In a waiter's task or thread
 
-    def begin(self, now: float, woken_at: float) -> bool:
+    def begin(self, call: Acquire, now: float) -> bool:
         """Whether the callback of a woken waiter may start now."""
         self._unnoticed_until = -NEVER
         # Waking costs more than most callbacks, so a process that is short of CPU wakes fewer.
-        slice_at = woken_at + (now - woken_at) / self._share(now)
+        slice_at = call.woken_at + (now - call.woken_at) / self._share(now)
         self._slice_at = max(self._slice_at, min(slice_at, now + limits.CALLBACK_PAUSE_MAX_S))
-        if now < max(self._paused_until, self._reserved_until):
+        if now < max(self._paused_until, self._reserved_until) or not self._bursts.admits(now):
             return False
+        self._bursts.start(call, now)
         self._reserved_until = self._pause_end(now, self._expected_cost_s, -NEVER)
         return True
 
-    def end(self, now: float, cost_s: float) -> None:
+    def end(self, call: Acquire, now: float, cost_s: float) -> None:
         """Account for a callback that kept other calls from running for `cost_s`."""
+        self._bursts.end(call, now)
         self._paused_until = self._pause_end(now, cost_s, self._paused_until)
         self._reserved_until = -NEVER
         self._expected_cost_s = max(cost_s, self._expected_cost_s / 2)
 
     def _pause_end(self, now: float, cost_s: float, previous: float) -> float:
-        """A token bucket: callbacks may run back to back until they have used up one burst."""
+        """A token bucket: callbacks may run back to back until they have used up their credit."""
         share = self._share(now)
-        start = max(previous, now - cost_s - limits.CALLBACK_BURST_S / share)
+        start = max(previous, now - cost_s - limits.CALLBACK_CREDIT_S / share)
         return min(start + cost_s / share, now + limits.CALLBACK_PAUSE_MAX_S)
 
     def _share(self, now: float) -> float:
