@@ -63,7 +63,9 @@ export class Acquire extends BaseCall {
 
   constructor(
     readonly terms: Terms,
-    readonly listener: Listener<Grant> & { queued(position: QueuePosition): void },
+    readonly listener: Listener<Grant> & {
+      queued(position: QueuePosition): Promise<void> | undefined;
+    },
   ) {
     super(terms.keys);
     const { waitMs } = terms;

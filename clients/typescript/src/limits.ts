@@ -29,6 +29,17 @@ export const POSITION_SLICE_MS = 1;
 export const POSITION_PAUSE_MAX_MS = 250;
 /** A waiter with fewer than this many ahead is near the front. */
 export const FRONT_WAITERS = 100;
+/** How many async callbacks are pending at once. */
+export const BURST_SIZE_MIN = 8;
+export const BURST_SIZE_MAX = 128;
+/** A burst that is shorter than this needs no pause. */
+export const BURST_PAUSE_MIN_MS = 1;
+/** After a burst that is shorter than this, the next may be larger. */
+export const BURST_QUICK_MS = 125;
+/** The longest wait for a burst's callbacks, and the longest pause. */
+export const BURST_MAX_MS = 1_000;
+/** How often waiting positions check whether a burst and its pause have ended. */
+export const BURST_POLL_MS = 5;
 export const DEADLINE_RESOLUTION_MS = 10;
 
 /** Limits a client's concurrent acquires and, separately, its releases and Cancels. */

@@ -60,9 +60,8 @@ export interface AcquireOptions {
   signal?: AbortSignal | undefined;
   /**
    * Receives the position when the acquire joins the queue or resumes, and then at most once a
-   * second as it changes. Waiters take turns, in at most half of the event loop's time, so slow
-   * callbacks skip positions. If it throws or rejects while the acquire is pending, the acquire is
-   * canceled and rejects with that error.
+   * second as it changes. Waiters take turns, so slow callbacks skip positions. If it throws or
+   * rejects while the acquire is pending, the acquire is canceled and rejects with that error.
    */
   onQueued?: ((position: QueuePosition) => void) | undefined;
 }

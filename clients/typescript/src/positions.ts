@@ -1,6 +1,12 @@
+import { Bursts } from "./bursts.js";
 import type { Acquire } from "./call.js";
 import { realClock } from "./clock.js";
-import { FRONT_WAITERS, POSITION_PAUSE_MAX_MS, POSITION_SLICE_MS } from "./limits.js";
+import {
+  BURST_POLL_MS,
+  FRONT_WAITERS,
+  POSITION_PAUSE_MAX_MS,
+  POSITION_SLICE_MS,
+} from "./limits.js";
 import type { QueuePosition } from "./options.js";
 
 /**
@@ -12,6 +18,7 @@ export class Positions {
   readonly #front = new Map<Acquire, QueuePosition>();
   readonly #back = new Map<Acquire, QueuePosition>();
   #isBackNext = false;
+  readonly #bursts = new Bursts();
   #isScheduled = false;
 
   /** A newer position keeps the turn of the one that it replaces, unless it reaches the front. */
@@ -32,10 +39,10 @@ export class Positions {
     this.#back.delete(call);
   }
 
-  /** Ends once both maps are empty. A new iterator for each entry would scan the deleted ones. */
-  *#takeInTurn(): Generator<[Acquire, QueuePosition]> {
+  /** Needs a position to take. A new iterator for each entry would scan the deleted ones. */
+  *#takeInTurn(): Generator<[Acquire, QueuePosition], never> {
     const [front, back] = [this.#front.entries(), this.#back.entries()];
-    while (this.#front.size + this.#back.size > 0) {
+    while (true) {
       const isBack = this.#front.size === 0 || (this.#isBackNext && this.#back.size > 0);
       this.#isBackNext = !this.#isBackNext;
       const entry = (isBack ? back : front).next().value as [Acquire, QueuePosition];
@@ -46,15 +53,32 @@ export class Positions {
 
   readonly #deliverSlice = (): void => {
     const startedAt = realClock.now();
-    for (const [call, position] of this.#takeInTurn()) {
-      call.listener.queued(position);
-      const busyMs = realClock.now() - startedAt;
-      if (busyMs >= POSITION_SLICE_MS) {
-        const pauseMs = Math.min(busyMs, POSITION_PAUSE_MAX_MS);
-        realClock.after(pauseMs, () => realClock.defer(this.#deliverSlice));
+    const turns = this.#takeInTurn();
+    let now = startedAt;
+    while (this.#front.size + this.#back.size > 0) {
+      if (!this.#bursts.admits(now)) {
+        this.#pause(BURST_POLL_MS);
+        return;
+      }
+      const [call, position] = turns.next().value;
+      this.#track(call.listener.queued(position), now);
+      now = realClock.now();
+      if (now - startedAt >= POSITION_SLICE_MS) {
+        this.#pause(Math.min(now - startedAt, POSITION_PAUSE_MAX_MS));
         return;
       }
     }
     this.#isScheduled = false;
   };
+
+  /** The rest of an async callback runs outside the slice, so only a few may be pending. */
+  #track(callback: Promise<void> | undefined, startedAt: number): void {
+    if (!callback) return;
+    this.#bursts.start(callback, startedAt);
+    void callback.then(() => this.#bursts.end(callback, realClock.now()));
+  }
+
+  #pause(pauseMs: number): void {
+    realClock.after(pauseMs, () => realClock.defer(this.#deliverSlice));
+  }
 }

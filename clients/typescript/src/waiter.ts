@@ -44,17 +44,21 @@ export class Waiter {
     }
   }
 
-  queued(position: QueuePosition): void {
-    if (this.#call.stage === "ended") return;
+  /** For an async callback, returns a promise that resolves when it has ended in any way. */
+  queued(position: QueuePosition): Promise<void> | undefined {
+    if (this.#call.stage === "ended") return undefined;
     const fail = (error: unknown) => {
       if (this.#call.stage === "ended") warn(`onQueued failed: ${inspect(error)}`);
       else this.#cancel(error);
     };
     try {
+      const result: unknown = this.#onQueued?.(position);
+      if (typeof (result as PromiseLike<void> | undefined)?.then !== "function") return undefined;
       // An async callback must not end the process with an unhandled rejection.
-      Promise.resolve(this.#onQueued?.(position)).catch(fail);
+      return Promise.resolve(result as PromiseLike<void>).catch(fail);
     } catch (error) {
       fail(error);
+      return undefined;
     }
   }
 

@@ -139,7 +139,7 @@ test("pending calls and requests in flight are bounded", async (t) => {
   // Calls without deadlines have no timers, so the process can exit while they are pending.
   const endless = <T extends Call>(call: T) =>
     Object.assign(call, { sendBy: Infinity, replyBy: Infinity });
-  const listener = { succeed() {}, queued() {}, fail: t.mock.fn() };
+  const listener = { succeed() {}, queued: () => undefined, fail: t.mock.fn() };
 
   const terms = checkAcquire("k", { leaseMs: 1_000 });
   const acquire = () => core.acquire(endless(new Acquire(terms, listener)));
