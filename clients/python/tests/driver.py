@@ -212,6 +212,8 @@ async def run_crowd_async(id, crowd):
     pending[id] = results
     with suppress(asyncio.CancelledError):
         await results
+    # Otherwise a later crowd's memory would include this one's tasks and errors.
+    del pending[id]
     return [
         asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
         for task in tasks
