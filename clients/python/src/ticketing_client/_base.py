@@ -54,7 +54,7 @@ class BaseClient:
     ) -> Steps[_Ticket]:
         check_callback("on_queued", on_queued)
         events = Mailbox()
-        call.listeners.append(events.put)
+        call.listeners.append(events)
         call.reports_position = on_queued is not None
         backend, outcome = None, "canceled"
         try:
@@ -267,7 +267,7 @@ class _Hold:
 
 def _await_release(backend: Backend, call: Release, deadline: float) -> Steps[bool]:
     done = Mailbox()
-    backend.release(call, done.put)
+    backend.release(call, done)
     if (yield from receive(done, deadline)) is EXPIRED:
         raise UnconfirmedReleaseError(_STUCK)
     if call.error:

@@ -26,7 +26,7 @@ async def run_async(steps: Steps[_T]) -> _T:
         waker = _running_waker()
         while True:
             mailbox.waiter = future = waker.loop.create_future()
-            mailbox.wake = waker.wake
+            mailbox.wake = waker
             if mailbox.size():
                 waker.wake(future)
             alarm = waker.set_alarm(future, deadline)
@@ -62,6 +62,9 @@ class _Waker:
             except BaseException:
                 self._is_scheduled = False
                 raise
+
+    # A bound method for each wait would add to every garbage collection.
+    __call__ = wake
 
     def set_alarm(self, future: Future[None], deadline: float) -> set[Future[None]]:
         """Wake `future` by the deadline, unless it is removed from the returned set.

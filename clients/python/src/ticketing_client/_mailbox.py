@@ -1,6 +1,5 @@
 """Waiting for the I/O thread, on a thread or greenlet. `_loop` does the same for asyncio."""
 
-from _queue import SimpleQueue
 from collections.abc import Callable, Generator
 from typing import Any, TypeVar
 
@@ -18,17 +17,17 @@ class Mailbox:
     __slots__ = ("_items", "waiter", "wake")
 
     def __init__(self) -> None:
-        # This is written in C, so a signal cannot leave it locked.
-        self._items: SimpleQueue[Any] = SimpleQueue()
+        # This needs no lock, which a signal could leave locked.
+        self._items: list[Any] = []
         # A waiter sets these, in this order, to have `put` call `wake(waiter)`.
         self.waiter: Any = None
         self.wake: Callable[[Any], object] | None = None
 
     def size(self) -> int:
-        return self._items.qsize()
+        return len(self._items)
 
     def put(self, item: object = None) -> None:
-        self._items.put(item)
+        self._items.append(item)
         if wake := self.wake:
             try:
                 wake(self.waiter)
@@ -36,20 +35,22 @@ class Mailbox:
                 # The waiter's event loop is closed.
                 return
 
+    # A mailbox is itself a listener. A bound method for each call would add to every collection.
+    __call__ = put
+
     def get(self, deadline: float) -> Any:
         """Return the next item, or `EXPIRED` at the deadline."""
         if hub := current_hub():
             return self._get_in_greenlet(hub, deadline)
         self.waiter = thread = thread_id()
         self.wake = unpark
-        size = self._items.qsize
-        while not size() and (left := deadline - now()) > 0:
-            park(thread, size, left)
+        while not self._items and (left := deadline - now()) > 0:
+            park(thread, self._items.__len__, left)
         return self.take()
 
     def take(self) -> Any:
         self.wake = None
-        return self._items.get() if self._items.qsize() else EXPIRED
+        return self._items.pop(0) if self._items else EXPIRED
 
     def _get_in_greenlet(self, hub: Hub, deadline: float) -> Any:
         """Other greenlets always get a turn, so that a retry loop cannot starve the holder."""
