@@ -8,7 +8,7 @@
 
 cargo_test := cargo test $(WORKSPACE) --no-fail-fast
 skip_other_suites := $(addprefix --skip ,::bounds_ fixtures::record gateway::proxies waiting_room::crowds \
-	simulation::no_fault)
+	simulation::no_fault previous_release::)
 alone := --test-threads 1 --nocapture
 
 previous := $(TARGET_DIR)/previous
@@ -392,6 +392,10 @@ previous_proxies_needs := $(previous_needs) caddy haproxy nginx traefik
 $(call suite,previous-proxies,ci,$(previous_proxies_needs)) := The previous release's proxy files, with the current gateway
 previous-proxies: build-previous build-debug
 	scripts/test-previous.sh proxy-files
+
+$(call suite,previous-formats,ci,$(previous_needs)) := A new format waits for the last upgrade, and then keeps the previous release out
+previous-formats: build-previous build-debug
+	PREVIOUS_BINARY='$(previous)'/files/bin/ticketing $(cargo_test) --test server -- --ignored previous_release::
 
 $(call suite,previous-clients,full,$(previous_proxies_needs) $(clients_needs)) := Its libraries and its gateway; CLIENT='go gateway'
 previous-clients: build-previous build-debug

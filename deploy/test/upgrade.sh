@@ -73,3 +73,10 @@ during_a_sale operate rollback
 expect_deployed "$PREVIOUS_BINARY"
 expect_exit 0 operate rollback
 expect_output 'nothing to change'
+
+begin_case 'make rollback is refused once a room has a draw'
+expect_exit 0 operate upgrade
+room set --opens-at 2099-01-01T00:00:00Z --draw
+expect_exit 1 operate rollback
+expect_output 'format version 3 is not supported'
+expect_deployed "$BINARY"

@@ -45,7 +45,7 @@ pub enum OpenError {
         file: PathBuf,
         /// The file's version.
         found: u32,
-        /// The version that this binary reads.
+        /// The newest version that this binary reads.
         supported: u32,
     },
     #[error(

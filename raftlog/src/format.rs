@@ -21,20 +21,25 @@ const _: () = assert!(
 pub struct FileKind {
     /// The file's first bytes.
     pub magic: [u8; 8],
-    /// The only version that this binary reads and writes.
+    /// The oldest version that this binary reads.
+    pub oldest: u32,
+    /// The newest version that this binary reads. Only the state file is also written in an older one.
     pub version: u32,
 }
 
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
+    oldest: 5,
     version: 5,
 };
 
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
-/// The state file, which holds the term and vote. Both copies in the file use this header.
+/// The state file, which holds the term and vote. Both copies in the file use this header. Its version
+/// records the directory's [`CommandFormat`].
 pub const STATE: FileKind = FileKind {
     magic: *b"TCKSTA\xff\0",
-    version: 2,
+    oldest: 2,
+    version: 3,
 };
 pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
 /// The file with the data directory's random id, which lets peers detect a wiped node.
@@ -47,9 +52,44 @@ pub const LEASE_BOUND: FileKind = FileKind::v1(*b"TCKLSE\xff\0");
 
 impl FileKind {
     const fn v1(magic: [u8; 8]) -> Self {
-        Self { magic, version: 1 }
+        Self {
+            magic,
+            oldest: 1,
+            version: 1,
+        }
     }
 }
+
+/// A version of the encoding of the state machine's commands, in the log and in snapshots.
+///
+/// Each command is written in the oldest format that can express it, and only once every member can read that
+/// format (`docs/adr/0013-formats.md`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CommandFormat {
+    #[default]
+    V1 = 1,
+    V2 = 2,
+}
+
+impl CommandFormat {
+    pub const NEWEST: Self = Self::V2;
+
+    /// The version of the state file in a directory with such commands. It makes a binary that cannot read them
+    /// refuse the directory before it changes anything.
+    pub(crate) const fn state_version(self) -> u32 {
+        match self {
+            Self::V1 => 2,
+            Self::V2 => 3,
+        }
+    }
+
+    pub(crate) fn of_state_version(version: u32) -> Option<Self> {
+        let mut all = [Self::V1, Self::V2].into_iter();
+        all.find(|format| format.state_version() == version)
+    }
+}
+
+const _: () = assert!(CommandFormat::NEWEST.state_version() == STATE.version);
 
 /// The magic number of a batch.
 pub const BATCH_MAGIC: [u8; 4] = *b"TCKB";
@@ -444,7 +484,7 @@ pub(crate) fn validate_block<'a>(bytes: &'a [u8], kind: &FileKind) -> Result<&'a
         return Err(BlockFault::Damaged);
     }
     let found: u32 = read(&block[8..]).ok_or(BlockFault::WrongMagic)?;
-    if found != kind.version {
+    if !(kind.oldest..=kind.version).contains(&found) {
         return Err(BlockFault::Version { found, kind: *kind });
     }
     Ok(block)

@@ -100,7 +100,7 @@ pub use datadir::peers_file::PeersFile;
 pub use datadir::retired::{RETIRED_FILE, retire};
 pub use datadir::{DataDir, NewMember, OpenOptions};
 pub use error::{FIXED_SIZE, GROWING, OpenError};
-pub use format::RecordKind;
+pub use format::{CommandFormat, RecordKind};
 pub use fs::{is_full as is_disk_full, is_transient};
 pub use recovery::open::{Opened, OpenedMember};
 pub use recovery::reader::{LogReader, LogReport};

@@ -40,7 +40,7 @@ pub(super) enum Command {
     Pause(WithMessage),
     /// Open a paused or closed room again, and clear its message.
     Resume(Room),
-    /// Stop issuing and calling numbers. Waiting visitors keep theirs.
+    /// Stop issuing and calling numbers. Waiting visitors keep theirs. The shop cannot undo this.
     Close(WithMessage),
     /// Print links that enter the shop at once, also before the opening and during a pause.
     Invite(invite::Invite),
@@ -258,6 +258,18 @@ fn warnings(change: &Change, room: &RoomStatus) -> Vec<String> {
         warnings.push(format!(
             "the room is {state}, so it will not open by itself; run `ticketing room resume {name}`, which \
              keeps the opening time"
+        ));
+    }
+    if let Some(draw) = &room.draw
+        && change.draw
+        && let Some(activity) = room.activity
+        && draw.first_number > 1
+        && activity.waiting + activity.absent > room.issued + 1 - draw.first_number
+    {
+        warnings.push(format!(
+            "numbers below {} were issued before the draw, and stay ahead of it; to include every visitor, create \
+             the room with --draw",
+            draw.first_number
         ));
     }
     let absent = room.activity.map_or(0, |it| it.absent);

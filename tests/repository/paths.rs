@@ -15,7 +15,7 @@ const GENERATED: &str =
 const SOURCE_EXTENSIONS: &str = "c caddy cfg conf go java js md mk patch php py rs sh ts yml";
 /// The starts of words that look like source paths, but name keys, the reader's files or other projects' files.
 const NOT_SOURCE: &str = "\
-    ../rustdoc/ ./report.sh BuyASeat.java LockMetrics.java Node.js ShopTest.java asynctask.js \
+    ../rustdoc/ ./report.sh BuyASeat.java LockMetrics.java Node.js ShopTest.java asynctask.js audit.py \
     bin/ticketing buy_test.go cluster/client cluster/gateway- cluster/slot- log/NNN log/slog metrics.go \
     package/dist/ prod.inventory seat/ shop.test.js shop/sale shop/seat/ snapshots/NNN snapshots/received \
     snapshots/reserve static/a ticketing-0. ticketing/cluster/ wp- www. zoo_sample.cfg";

@@ -19,6 +19,7 @@ mod learners;
 mod lost_state;
 mod metrics;
 mod offline_log;
+mod previous_release;
 mod protocol;
 mod regrants;
 mod resources;

@@ -17,7 +17,8 @@ pub enum RoomError {
 }
 
 impl Client {
-    /// Sends a request to the leader, and repeats it across leader changes for up to 5 s.
+    /// Sends a request to the leader, and repeats it across leader changes for up to 5 s. A join has
+    /// longer, because the leader may hold it.
     #[doc(hidden)]
     pub async fn room(&self, name: &str, request: RoomRequest) -> Result<RoomReply, RoomError> {
         let (shared, name) = (&self.handle.shared, Keys::one(name.into())?);

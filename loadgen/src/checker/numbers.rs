@@ -1,9 +1,12 @@
 //! Checks a waiting room's numbers and order from what its visitors see.
 //!
 //! Visitors enter with their next poll after the call, so the order of entries proves nothing. But calls
-//! are never undone: once a number has entered, no lower one that was always present can still wait.
+//! are never undone: once a number has entered, no lower one that was always present can still wait. In a draw,
+//! the same holds for the numbers' places.
 
 use std::collections::HashSet;
+
+use ticketing_core::rooms::{DrawStatus, Shuffle};
 
 use super::Violation;
 
@@ -15,7 +18,17 @@ const PRESENCE_NS: u64 = 85_000_000_000;
 pub struct NumberChecker {
     issued: HashSet<u64>,
     highest_issued: u64,
-    highest_entered: u64,
+    last_entered: Entered,
+    /// The first number of a draw whose seed no visitor has seen yet.
+    undrawn_from: Option<u64>,
+    shuffle: Option<Shuffle>,
+}
+
+/// The visitor with the highest place among those that have entered.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Entered {
+    place: u64,
+    number: u64,
 }
 
 /// The checker's state before a request was sent.
@@ -23,7 +36,7 @@ pub struct NumberChecker {
 pub struct Sent {
     pub at_ns: u64,
     highest_issued: u64,
-    highest_entered: u64,
+    last_entered: Entered,
 }
 
 /// The history of one visitor.
@@ -52,7 +65,15 @@ impl NumberChecker {
         Sent {
             at_ns,
             highest_issued: self.highest_issued,
-            highest_entered: self.highest_entered,
+            last_entered: self.last_entered,
+        }
+    }
+
+    /// Learns the room's draw from a response. Call this before [`Self::waiting`].
+    pub fn observe_draw(&mut self, draw: &DrawStatus) {
+        if self.shuffle.is_none() {
+            self.shuffle = draw.shuffle();
+            self.undrawn_from = Some(draw.first_number);
         }
     }
 
@@ -60,8 +81,9 @@ impl NumberChecker {
     pub fn waiting(&mut self, visit: &mut Visit, sent: Sent, number: u64) -> Option<Violation> {
         let old = visit.number.replace(number);
         if old == Some(number) {
-            let by = sent.highest_entered;
-            let is_overtaken = by > number && !visit.was_absent && !visit.was_overtaken;
+            let Entered { place, number: by } = sent.last_entered;
+            let is_overtaken =
+                place > self.lowest_place(number) && !visit.was_absent && !visit.was_overtaken;
             visit.was_overtaken |= is_overtaken;
             return is_overtaken.then_some(Violation::Overtaken { number, by });
         }
@@ -79,7 +101,20 @@ impl NumberChecker {
     pub fn entered(&mut self, visit: &Visit, sent: Sent) {
         // A visitor who never waited saw no number, but has one above all the earlier ones.
         let number = visit.number.unwrap_or(sent.highest_issued + 1);
-        self.highest_entered = self.highest_entered.max(number);
+        let place = match (visit.number, &self.shuffle) {
+            // That visitor's number may be in the draw, or after it.
+            (None, Some(shuffle)) if number < shuffle.range().end => shuffle.range().start,
+            _ => self.lowest_place(number),
+        };
+        self.last_entered = self.last_entered.max(Entered { place, number });
+    }
+
+    /// The number's place, or the lowest that it can draw.
+    fn lowest_place(&self, number: u64) -> u64 {
+        match &self.shuffle {
+            Some(shuffle) => shuffle.place_of(number),
+            None => number.min(self.undrawn_from.unwrap_or(number)),
+        }
     }
 }
 
@@ -114,6 +149,35 @@ mod tests {
                 assert_eq!(poll(&mut checker, &mut early, second_s, 1), expected);
                 assert_eq!(poll(&mut checker, &mut early, second_s, 1), None);
             }
+        }
+    }
+
+    #[test]
+    fn a_draw_is_checked_by_its_places() {
+        let mut draw = DrawStatus {
+            seed_sha256: String::new(),
+            first_number: 1,
+            seed: None,
+            count: None,
+        };
+        let mut checker = NumberChecker::default();
+        checker.observe_draw(&draw);
+        let mut visits: [Visit; 6] = Default::default();
+        for (number, visit) in visits.iter_mut().enumerate().skip(1) {
+            assert_eq!(poll(&mut checker, visit, 0, number as u64), None);
+        }
+        draw.seed = Some("07".repeat(32));
+        draw.count = Some(5);
+        let shuffle = draw.shuffle().unwrap();
+        let at = |place| shuffle.number_at(place) as usize;
+        checker.entered(&visits[at(1)], checker.send(0));
+        checker.observe_draw(&draw);
+        checker.entered(&visits[at(3)], checker.send(0));
+        for (place, expected) in [(5, None), (4, None), (2, Some("overtaken"))] {
+            assert_eq!(
+                poll(&mut checker, &mut visits[at(place)], 1, at(place) as u64),
+                expected
+            );
         }
     }
 

@@ -7,6 +7,7 @@ use cookie::time::OffsetDateTime;
 use hyper::Response;
 use hyper::header::{ACCEPT, CONTENT_TYPE, COOKIE, HeaderValue, LOCATION, SET_COOKIE};
 use serde::Deserialize;
+use ticketing_core::rooms::DrawStatus;
 
 use super::origin::{Origin, path_of};
 
@@ -49,11 +50,12 @@ pub enum Page {
     Elsewhere(String),
 }
 
-#[derive(Clone, Copy, Debug, Deserialize)]
+#[derive(Clone, Debug, Deserialize)]
 pub struct Status {
     pub state: State,
     number: Option<u64>,
     pub estimated_wait_s: Option<f64>,
+    pub draw: Option<Box<DrawStatus>>,
     pub retry_after_ms: u32,
 }
 

@@ -26,7 +26,7 @@ pub(super) async fn run(crowd: Arc<Crowd>, address: Ipv4Addr) {
             Some(Page::Room(status)) => status,
             _ => None,
         };
-        if browser.has_pass() || status.is_some_and(|it| it.uncalled().is_some()) {
+        if browser.has_pass() || status.as_ref().is_some_and(|it| it.uncalled().is_some()) {
             crowd.observed().report.scripts.numbers += 1;
             numbers.spawn(enter(Arc::clone(&crowd), browser));
         } else if status.is_some_and(|it| it.state == State::Limited) {

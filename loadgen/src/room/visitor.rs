@@ -162,6 +162,9 @@ impl<'a> Visitor<'a> {
         }
         observed.failing_since_ns = None;
         observed.report.poll.add(now_ns() - sent.at_ns);
+        if let Some(draw) = &status.draw {
+            observed.checker.observe_draw(draw);
+        }
         match (status.state, status.uncalled()) {
             (State::Closed | State::Full, _) => return Break(Outcome::TurnedAway),
             (State::Limited, _) if self.crowd.options.address_of(0).is_none() => {

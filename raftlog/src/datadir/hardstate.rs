@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use crate::admission::StartHistory;
 use crate::datadir::check::Expected;
 use crate::error::OpenError;
-use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
+use crate::format::{BlockFault, CommandFormat, STATE, StateLayout, open_block, seal_block};
 use crate::fs::{File, FileId, Fs};
 use crate::limits::BLOCK_BYTES;
 use crate::raft::{EntryId, Exclusion};
@@ -48,6 +48,8 @@ pub struct NodeState {
     pub known_commit: LogIndex,
     /// The voters whose acknowledgments this node stopped counting when it last led.
     pub exclusion: Option<Exclusion>,
+    /// The newest format that the directory's commands may have. It never goes back.
+    pub command_format: CommandFormat,
 }
 
 /// The state file, open for writing. Writes are synced in every durability mode.
@@ -107,6 +109,14 @@ impl HardStateStore {
     /// See [`HardStateStore::write`].
     pub fn raise_token_offset(&mut self, offset: u64) -> io::Result<()> {
         self.update(|state| state.token_offset = state.token_offset.max(offset))
+    }
+
+    /// Durably raises [`NodeState::command_format`]. Blocks.
+    ///
+    /// # Errors
+    /// See [`HardStateStore::write`].
+    pub fn raise_command_format(&mut self, format: CommandFormat) -> io::Result<()> {
+        self.update(|state| state.command_format = state.command_format.max(format))
     }
 
     /// Durably clears [`NodeState::uncertain_term`]. Blocks.
@@ -271,7 +281,7 @@ fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
     let exclusion = state.exclusion.unwrap_or_default();
     seal_block(&StateLayout {
         magic: STATE.magic,
-        version: STATE.version,
+        version: state.command_format.state_version(),
         crc: 0,
         sequence,
         term: state.hard.term.0,
@@ -329,6 +339,7 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
             },
             slots: layout.excluded_slots,
         }),
+        command_format: CommandFormat::of_state_version(layout.version)?,
     })
 }
 
@@ -432,6 +443,7 @@ mod tests {
             token_offset: 14,
             uncertain_term: Some(Term(6)),
             known_commit: LogIndex(15),
+            command_format: CommandFormat::V2,
             exclusion: Some(Exclusion {
                 after: EntryId {
                     term: Term(16),

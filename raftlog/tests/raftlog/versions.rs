@@ -95,7 +95,7 @@ fn rejects_unknown_versions_without_changes() {
     fs::write(dir.join("log/00000009.new"), b"unfinished").unwrap();
     for (file, block, kind) in kinds {
         let original = fs::read(&file).unwrap();
-        for version in [kind.version - 1, kind.version + 1] {
+        for version in [kind.oldest - 1, kind.version + 1] {
             set_version(&file, block, version);
             let before = contents(&dir);
             let error = open().unwrap_err();

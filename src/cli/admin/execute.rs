@@ -216,6 +216,17 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
             None => "the cluster has no leader; check that a majority is running".to_owned(),
         });
     }
+    if let CommandBody::CreateRoom { settings, .. } | CommandBody::ChangeRoom { settings, .. } =
+        command
+        && settings.draw
+        && status.command_format.is_none()
+    {
+        return Some(
+            "a draw needs a format that every member must be able to read, but the leader runs an older release \
+             (upgrade it)"
+                .to_owned(),
+        );
+    }
     let target = status.members.iter().find(|member| match command {
         CommandBody::Transfer { slot } => member.slot == Some(*slot),
         CommandBody::Replace { node_id, .. } => member.node_id == *node_id && member.slot.is_none(),

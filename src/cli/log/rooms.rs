@@ -1,9 +1,9 @@
-//! Shows the commands of waiting rooms, without their signing keys.
+//! Shows the commands of waiting rooms, without their signing keys and the seeds of pending draws.
 
 use std::ops::Range;
 
 use serde_json::{Value, json};
-use ticketing_core::rooms::{RoomCommand, RoomOperation, Settings, redact_url};
+use ticketing_core::rooms::{DrawStatus, RoomCommand, RoomOperation, Settings, redact_url};
 
 use super::Line;
 
@@ -54,14 +54,24 @@ fn range(numbers: &Range<u64>) -> String {
     format!("{}-{}", numbers.start, numbers.end - 1)
 }
 
-fn settings(settings: &Settings) -> [(&'static str, Value); 16] {
+fn settings(settings: &Settings) -> [(&'static str, Value); 21] {
+    let draw = settings.draw.map(|draw| DrawStatus::from(draw.public()));
+    let draw = draw.as_ref();
     [
         ("rate_per_min", json!(settings.rate_per_min)),
         ("session_s", json!(settings.session_s)),
         ("opens_at_unix_ms", json!(settings.opens_at_unix_ms)),
         ("scheduled", json!(settings.is_scheduled)),
         ("paused", json!(settings.is_paused)),
-        ("closed", json!(settings.is_closed)),
+        ("closed", json!(settings.closed_by.is_some())),
+        ("closed_by", json!(settings.closed_by)),
+        (
+            "draw_seed_sha256",
+            json!(draw.map(|draw| &draw.seed_sha256)),
+        ),
+        ("draw_first", json!(draw.map(|draw| draw.first_number))),
+        ("draw_seed", json!(draw.and_then(|draw| draw.seed.as_ref()))),
+        ("draw_count", json!(draw.and_then(|draw| draw.count))),
         (
             "network_share_per_mille",
             json!(settings.network_share_per_mille),

@@ -31,8 +31,12 @@ pub(super) struct Settings {
     /// scheduled room opens, all sessions end, except those of invited visitors.
     #[arg(long, value_name = "TIME", value_parser = opening_unix_ms)]
     opens_at: Option<u64>,
+    /// Call the numbers that are issued from now until the opening in a random order, so that coming early gains
+    /// nothing. A room has one draw, which cannot be canceled.
+    #[arg(long, requires = "opens_at")]
+    draw: bool,
     /// A page of the shop that the gateways fetch every 2s. `none` removes the check and --health-expect. After
-    /// two failures in a row at every gateway, the room calls no number until a check succeeds.
+    /// two failures in a row, the room calls no number until a check succeeds.
     #[arg(long, value_name = "URL", value_parser = health_url)]
     health_url: Option<String>,
     /// Text that the HTML of --health-url must contain. Choose text that appears only while tickets are on
@@ -77,10 +81,14 @@ impl TryFrom<Settings> for Change {
                     .ok_or("--exempt-network takes either networks or `none`")?,
             ),
         };
+        if settings.draw && settings.opens_at <= Some(ticketing_node::runtime::unix_ms()) {
+            return Err("--draw needs an --opens-at time in the future");
+        }
         Ok(Self {
             rate_per_min: settings.rate,
             session_s: settings.session,
             opens_at_unix_ms: settings.opens_at,
+            draw: settings.draw,
             health_url: settings.health_url,
             health_expect: settings.health_expect,
             health_timeout_ms: settings.health_timeout,

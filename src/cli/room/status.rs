@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ticketing_console::report;
 use ticketing_core::rooms::limits::{NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN_DEFAULT};
-use ticketing_core::rooms::{Activity, HealthStatus, Refusals, RoomStatus};
+use ticketing_core::rooms::{Activity, Closer, DrawStatus, HealthStatus, Refusals, RoomStatus};
 use ticketing_gateway::rooms::WHOM_TO_TRUST;
 use ticketing_node::admin::{Rooms, unknown_room};
 
@@ -108,10 +108,20 @@ fn table(rooms: &[RoomStatus]) -> String {
 fn setting_notes(room: &RoomStatus) -> Vec<String> {
     let mut notes = Vec::new();
     match (&room.opens_at, room.state.as_str()) {
-        (None, _) | (_, "open" | "suspended") => {}
         (Some(time), "scheduled") => notes.push(format!("opening time {time}")),
-        (Some(time), _) => notes.push(format!("opening time {time}, but only after `resume`")),
+        (Some(time), _) if room.is_scheduled => {
+            notes.push(format!("opening time {time}, but only after `resume`"));
+        }
+        _ => {}
     }
+    match room.closed_by {
+        Some(Closer::Shop) => notes.push("closed by the shop, which can undo that".to_owned()),
+        Some(Closer::Operator) => {
+            notes.push("closed by an operator; the shop cannot reopen it".to_owned())
+        }
+        None => {}
+    }
+    notes.extend(room.draw.iter().flat_map(draw_notes));
     if !room.title.is_empty() {
         notes.push(format!("title \"{}\"", room.title));
     }
@@ -137,6 +147,19 @@ fn setting_notes(room: &RoomStatus) -> Vec<String> {
             .iter()
             .map(|it| format!("cookie domain {it}")),
     );
+    notes
+}
+
+fn draw_notes(draw: &DrawStatus) -> Vec<String> {
+    let first = draw.first_number;
+    let mut notes = vec![
+        match draw.count {
+            None => format!("draw at the opening, among the numbers from {first}"),
+            Some(count) => format!("drawn: {count} numbers from {first}"),
+        },
+        format!("SHA-256 of the seed {}", draw.seed_sha256),
+    ];
+    notes.extend(draw.seed.iter().map(|seed| format!("seed {seed}")));
     notes
 }
 

@@ -132,6 +132,26 @@ ticketing_raftlog::injected_bugs! {
     FailoverEndsSuspension,
     /// Unused rate accumulates during a suspension.
     SuspensionStoresCalls,
+    /// A quiet room gives a network any amount of numbers.
+    QuietRoomIgnoresBurst,
+    /// The shop's reopen undoes the operator's close.
+    ShopReopensAnyClose,
+    /// The numbers of a draw are called in arrival order.
+    IgnoresDraw,
+    /// A new leader calls the numbers of a draw in arrival order.
+    FailoverForgetsDraw,
+    /// The update that opens a room calls numbers before they have their places.
+    CallsBeforeDraw,
+    /// A drawn number that returns from an absence does not get its place back.
+    ReturnLosesPlace,
+    /// The draw leaves out the last number before the opening.
+    DrawOmitsLastNumber,
+    /// Repeating the draw's command replaces its seed.
+    ReplacesSeed,
+    /// Gateways get the seed before the opening.
+    RevealsSeedEarly,
+    /// Loading a snapshot loses the draw.
+    SnapshotForgetsDraw,
 
     // The peers
     /// A removed node stays connected, so it never learns of a removal whose commit it missed.

@@ -110,8 +110,10 @@ pub const EXT_REQUEST_FRAME_MAX: usize =
 /// Longest Topology body: cluster id, config index, and the addresses of the sender and each slot.
 pub const TOPOLOGY_BODY_MAX: usize =
     16 + U64_BYTES + (1 + VOTERS_MAX as usize) * (2 + ADDRESS_MAX_BYTES);
+/// Longest body of a waiting room's reply.
+pub const ROOM_REPLY_BODY_MAX: usize = 1_664;
 /// Longest reply frame on an extended connection, header included.
-pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + TOPOLOGY_BODY_MAX;
+pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + ROOM_REPLY_BODY_MAX;
 
 /// Longest message of a waiting room, in bytes.
 pub const ROOM_MESSAGE_MAX_BYTES: usize = 500;
@@ -127,6 +129,8 @@ pub const HEALTH_DETAIL_MAX_BYTES: usize = 300;
 pub const COOKIE_DOMAIN_MAX_BYTES: usize = 253;
 /// The time between a gateway's heartbeats for each room that it serves.
 pub const ROOM_HEARTBEAT_MS: u64 = 500;
+/// The longest time for which a quiet room holds the join of a network that is beyond its burst.
+pub const ROOM_JOIN_HOLD_MS: u64 = 7_000;
 
 /// The longest node address: a DNS name of 253 bytes, a colon and a port.
 pub const ADDRESS_MAX_BYTES: usize = 259;
@@ -137,7 +141,7 @@ const _: () = assert!(RELEASE_BODY_MAX == 144);
 const _: () = assert!(ACQUIRE_SET_BODY_MAX == 11 + 16 + 2048);
 const _: () = assert!(RELEASE_SET_BODY_MAX == 17 + 16 + 2048);
 const _: () = assert!(REPLY_BODY_MAX == 16);
-const _: () = assert!(TOPOLOGY_BODY_MAX == 1_590);
+const _: () = assert!(TOPOLOGY_BODY_MAX == 1_590 && TOPOLOGY_BODY_MAX <= ROOM_REPLY_BODY_MAX);
 
 // Every reply body fits in the maximum that a client reads.
 const _: () = assert!(REPLY_ID_BODY <= REPLY_BODY_MAX);

@@ -8,8 +8,8 @@ use ticketing_raftlog::admission::{
     Incarnation, PeerHistory, PeerIdentity, PeerRegistry, ProcessId, RefusalTracker, StartHistory,
 };
 use ticketing_raftlog::format::{
-    IDENTITY, INCARNATION, IdentityLayout, IncarnationLayout, LEASE_BOUND, PEERS, PeersLayout,
-    STATE, StateLayout, open_block, read, seal_block,
+    CommandFormat, IDENTITY, INCARNATION, IdentityLayout, IncarnationLayout, LEASE_BOUND, PEERS,
+    PeersLayout, STATE, StateLayout, open_block, read, seal_block,
 };
 use ticketing_raftlog::fs::{Fs, MemFs};
 use ticketing_raftlog::{
@@ -72,7 +72,16 @@ fn the_incarnation_file_is_pinned() {
 
 #[test]
 fn the_state_file_is_pinned() {
-    let mut format = Format::new("state", 1..=STATE.version, "format::STATE");
+    let formats = every_variant!(CommandFormat: V1, V2);
+    assert_eq!(formats.len(), (STATE.oldest..=STATE.version).count());
+    for (command_format, version) in formats.into_iter().zip(STATE.oldest..) {
+        check_state_file(command_format, version);
+    }
+}
+
+fn check_state_file(command_format: CommandFormat, version: u32) {
+    let mut format =
+        Format::new("state", 1..=version, "format::STATE").with_fixed_fields(&["command_format"]);
     let durabilities = every_variant!(Durability: Sync, Memory);
     let samples = (0..=durabilities.len() as u32).map(|n| NodeState {
         hard: HardState {
@@ -90,6 +99,7 @@ fn the_state_file_is_pinned() {
         uncertain_term: (n > 0).then(|| term(n + 5)),
         known_commit: index(100 * n),
         exclusion: (n > 0).then(|| exclusion(n)),
+        command_format,
     });
     let encode = |state: &NodeState| {
         created("state", |fs, dir| {

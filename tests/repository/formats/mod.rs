@@ -46,7 +46,7 @@ fn a_shard_applies_only_what_the_samples_cover() {
             "RoomCommand::decode",
             "Command::decode"
         ],
-        "a new kind of command needs samples in segment.rs, and a new version: raise format::SEGMENT"
+        "a new kind of command needs samples in segment.rs, and a new version: raise CommandFormat::NEWEST"
     );
     assert_eq!(
         functions_given(source, "&restored.locks"),

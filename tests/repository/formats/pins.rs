@@ -18,10 +18,12 @@ const ZEROS_PER_STAR: usize = 32;
 
 pub struct Format {
     name: &'static str,
-    /// The versions that this build reads. It writes the last.
+    /// The versions that this build reads. The samples are written in the last.
     versions: RangeInclusive<u32>,
     /// The constant that has the version.
     constant: &'static str,
+    /// The fields that have only one value in this version.
+    fixed_fields: &'static [&'static str],
     samples: Vec<(Pin, String)>,
 }
 
@@ -51,7 +53,16 @@ impl Format {
             name,
             versions,
             constant,
+            fixed_fields: &[],
             samples: Vec::new(),
+        }
+    }
+
+    /// Exempts the fields whose other values need another version.
+    pub fn with_fixed_fields(self, fixed_fields: &'static [&'static str]) -> Self {
+        Self {
+            fixed_fields,
+            ..self
         }
     }
 
@@ -95,7 +106,7 @@ impl Format {
     }
 
     pub fn assert_fields_differ(&self, samples: &[impl Debug]) {
-        if let Some(field) = constant_field(samples) {
+        if let Some(field) = constant_field(samples, self.fixed_fields) {
             panic!(
                 "{field} is the same in every sample. Vary it, so that the pins show whether it is \
                  encoded. {}",
@@ -195,7 +206,7 @@ fn variations(bytes: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Names a field, at any depth, that has only one value. It reads the indented output of `{:#?}`.
-fn constant_field(samples: &[impl Debug]) -> Option<String> {
+fn constant_field(samples: &[impl Debug], fixed_fields: &[&str]) -> Option<String> {
     let text = format!("{samples:#?}");
     let lines = Vec::from_iter(text.lines());
     // The lines between the brackets of the value that starts at a line.
@@ -220,7 +231,8 @@ fn constant_field(samples: &[impl Debug]) -> Option<String> {
                 Some((name, _)) => name.to_owned(),
                 None => position.to_string(),
             };
-            if !CONSTANT_FIELDS.contains(&&*name) && !value.ends_with("<redacted>,") {
+            let is_fixed = CONSTANT_FIELDS.contains(&&*name) || fixed_fields.contains(&&*name);
+            if !is_fixed && !value.ends_with("<redacted>,") {
                 let field = format!("the field `{name}` of `{owner}`");
                 values.entry(field).or_default().insert(value);
             }
@@ -243,9 +255,9 @@ fn a_field_with_one_value_is_found() {
         },
         transfer,
     };
-    let found = |other| constant_field(&[vote(1, 1, false), other]);
+    let found = |other| constant_field(&[vote(1, 1, false), other], &[]);
     assert_eq!(found(vote(2, 2, true)), None);
     assert!(found(vote(2, 2, false)).unwrap().contains("`transfer`"));
     assert!(found(vote(2, 1, true)).unwrap().contains("`LogIndex`"));
-    assert!(constant_field(&[Ballot::Granted, Ballot::Uncertain(Term(1))]).is_some());
+    assert!(constant_field(&[Ballot::Granted, Ballot::Uncertain(Term(1))], &[]).is_some());
 }

@@ -2,9 +2,13 @@
 
 use ticketing_core::fencing::Noop;
 use ticketing_core::locks::Command;
-use ticketing_core::rooms::{Header, Ranges, RoomCommand, RoomOperation, Update, Voids};
+use ticketing_core::rooms::{
+    Closer, DrawSetting, Header, Ranges, RoomCommand, RoomOperation, Update, Voids,
+};
+use ticketing_protocol::extension::DrawSeed;
 use ticketing_raftlog::format::{
-    BATCH_HEADER_BYTES, BatchHeader, RunHeader, SEGMENT, SegmentHeader, open_block, read,
+    BATCH_HEADER_BYTES, BatchHeader, CommandFormat, RunHeader, SEGMENT, SegmentHeader, open_block,
+    read,
 };
 use ticketing_raftlog::fs::MemFs;
 use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
@@ -28,7 +32,8 @@ struct Batch {
 
 #[test]
 fn the_log_is_pinned() {
-    let mut format = Format::new("segment", 1..=SEGMENT.version, "format::SEGMENT");
+    let mut format =
+        Format::new("segment", 1..=SEGMENT.version, "format::SEGMENT").with_fixed_fields(&["draw"]);
     format.add(
         "header",
         (0..2).map(segment_header),
@@ -66,6 +71,42 @@ fn the_log_is_pinned() {
     format.add(
         "room-command",
         room_commands(),
+        |command| written(|out| command.encode(out)),
+        |bytes| decoded(RoomCommand::decode(bytes).ok()?),
+    );
+    format.check();
+}
+
+/// The commands that format 1 cannot express. Those that it can are in the pins of the segment.
+#[test]
+fn the_newest_commands_are_pinned() {
+    let newest = CommandFormat::NEWEST as u32;
+    let mut format = Format::new("command", newest..=newest, "CommandFormat::NEWEST");
+    let closers = every_variant!(Closer: Shop, Operator);
+    let draw = |n: u32, count| DrawSetting {
+        seed: DrawSeed(bytes(n)),
+        first: u64::from(n) + 9,
+        count,
+    };
+    let mut commands = room_commands();
+    let mut n = 0;
+    commands.retain_mut(|command| {
+        let settings = match &mut command.operation {
+            RoomOperation::Create(header) => &mut header.settings,
+            RoomOperation::Update(update) => {
+                update.settings.get_or_insert_with(|| settings(n, None))
+            }
+            RoomOperation::Delete | RoomOperation::Page { .. } => return false,
+        };
+        settings.closed_by = pick(&[Some(closers[0]), Some(closers[1]), None], n);
+        settings.is_paused = settings.closed_by.is_some();
+        settings.draw = (n > 0).then(|| draw(n, is_odd(n).then_some(n.into())));
+        n += 1;
+        true
+    });
+    format.add(
+        "room-command",
+        commands,
         |command| written(|out| command.encode(out)),
         |bytes| decoded(RoomCommand::decode(bytes).ok()?),
     );

@@ -28,7 +28,8 @@ struct Snapshot<'a> {
 
 #[test]
 fn the_snapshot_is_pinned() {
-    let mut format = Format::new("snapshot", 1..=SNAPSHOT.version, "format::SNAPSHOT");
+    let mut format = Format::new("snapshot", 1..=SNAPSHOT.version, "format::SNAPSHOT")
+        .with_fixed_fields(&["draw"]);
     let files = format.add("file", (0..3).map(snapshot), encode_file, decode_file);
     let headers = files.iter().map(|file| read::<SnapshotHeader>(file));
     format.assert_fields_differ(&Vec::from_iter(headers));

@@ -3,7 +3,7 @@
 use std::num::NonZeroU32;
 
 use ticketing_core::locks::{Attempt, ClientId, KeySet, MaxHolders, Modes, Owner};
-use ticketing_core::rooms::{Header, NumberState, Settings};
+use ticketing_core::rooms::{Closer, Header, NumberState, Settings};
 use ticketing_protocol::extension::{HealthCheck, HealthFailure, SigningKey};
 use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::{Config, ConfigEntry, EntryId, Exclusion, Replacement, Slot};
@@ -142,7 +142,12 @@ pub fn settings(n: u32, suspension: Option<HealthFailure>) -> Settings {
         opens_at_unix_ms: u64::from(n) + 1_800_000_000_000,
         is_scheduled: is_odd(n),
         is_paused: is_odd(n / 2),
-        is_closed: is_odd(n / 3),
+        closed_by: is_odd(n / 3).then_some(if is_odd(n / 2) {
+            Closer::Operator
+        } else {
+            Closer::Shop
+        }),
+        draw: None,
         suspension,
         health_check: HealthCheck {
             url: text("http://a.test"),

@@ -184,6 +184,8 @@ fn serves_waiting_rooms() {
             "rooms: newcomers refused",
             "rooms: networks limited",
             "rooms: filled",
+            "rooms: numbers in a draw",
+            "rooms: drawn places called",
             "rooms: calls suspended",
         ],
     );

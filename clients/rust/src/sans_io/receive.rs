@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use ticketing_protocol::extension::{ExtReply, ParsedExtReply, VERSION, parse_ext_reply};
+use ticketing_protocol::extension::{
+    ExtReply, ParsedExtReply, TOPOLOGY_VERSION, VERSION, parse_ext_reply,
+};
 use ticketing_protocol::limits::VOTERS_MAX;
 use ticketing_protocol::{ErrorCode, Reply, RequestKind, SLOT_UNKNOWN};
 
@@ -85,7 +87,7 @@ impl Core {
                 term,
                 slot,
             } => {
-                if version != VERSION || self.links[index].is_up() {
+                if !(TOPOLOGY_VERSION..=VERSION).contains(&version) || self.links[index].is_up() {
                     return Err(Fault::Hello);
                 }
                 self.link_up(now, index);

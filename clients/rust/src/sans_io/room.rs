@@ -1,7 +1,10 @@
 //! Requests for waiting rooms. They are safe to repeat, so they are retried like releases. Pending releases are
 //! sent first.
 
+use std::time::Duration;
+
 use ticketing_protocol::extension::{RoomReply, RoomRequest, is_valid_room_message};
+use ticketing_protocol::limits::ROOM_JOIN_HOLD_MS;
 
 use super::call::{Call, Kind};
 use super::link::Sent;
@@ -31,7 +34,12 @@ impl Core {
             return Err(RoomError::Unavailable);
         }
         self.room_calls += 1;
-        let deadline = now + TRY_TIMEOUT;
+        let deadline = match request {
+            RoomRequest::Join { .. } => {
+                now + TRY_TIMEOUT + Duration::from_millis(ROOM_JOIN_HOLD_MS)
+            }
+            _ => now + TRY_TIMEOUT,
+        };
         Ok(self.start(Call::new(name, Kind::Room(request), deadline, deadline)))
     }
 

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
+use ticketing_raftlog::CommandFormat;
+
 use crate::locks::Refusal;
 use crate::rooms::Quota;
 
@@ -21,6 +23,7 @@ pub struct NodeFlags {
     port_wanted: AtomicBool,
     port_open: AtomicBool,
     suspended: AtomicBool,
+    may_use_format_2: AtomicBool,
 }
 
 impl NodeFlags {
@@ -60,6 +63,21 @@ impl NodeFlags {
         match self.locks_max.load(Ordering::Relaxed) {
             0 => usize::MAX,
             locks => locks,
+        }
+    }
+
+    /// Sets the value read by [`Self::usable_format`].
+    pub fn set_usable_format(&self, format: CommandFormat) {
+        let is_allowed = format >= CommandFormat::V2;
+        self.may_use_format_2.store(is_allowed, Ordering::Release);
+    }
+
+    /// The newest format of commands that every member can read.
+    #[must_use]
+    pub fn usable_format(&self) -> CommandFormat {
+        match self.may_use_format_2.load(Ordering::Acquire) {
+            true => CommandFormat::V2,
+            false => CommandFormat::V1,
         }
     }
 

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
+use ticketing_raftlog::CommandFormat;
 
 use super::health::Problems;
 use crate::limits::EVENTS_KEPT;
@@ -34,6 +35,8 @@ pub struct MemberView {
     pub address: Option<String>,
     /// `None` while it is disconnected.
     pub version: Option<String>,
+    /// The newest format of commands that it can read. `None` if it has not connected to this process.
+    pub command_format: Option<CommandFormat>,
     /// Only those that have lasted.
     pub differences: Arc<[Difference]>,
 }

@@ -273,6 +273,8 @@ pub struct ReplicaCounters {
     pub storage_volatile: Counter,
     /// How much longer a single node waits out the leases of a dropped write, or 0.
     pub grant_wait_ms: Counter,
+    /// The newest format that the data directory's commands may have.
+    pub command_format: Counter,
     /// The memory that the process may use.
     pub memory_limit_bytes: Counter,
     pub snapshots: Counter,

@@ -52,6 +52,7 @@ pub fn node(slot: u8, starts: u8) -> Peers {
         doorbell: Doorbell::new(),
     };
     let raft = RaftState {
+        command_format: Default::default(),
         config: Config::new(&NODES, &[]).unwrap(),
         is_leader: false,
         term: Term(1),

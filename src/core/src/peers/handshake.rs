@@ -4,10 +4,12 @@
 use sha2::{Digest, Sha256};
 use ticketing_protocol::limits::SLOT_UNKNOWN;
 use ticketing_raftlog::admission::{Incarnation, PeerIdentity, ProcessId, Reason, StartHistory};
-use ticketing_raftlog::{ClusterId, NodeId, Term};
+use ticketing_raftlog::{ClusterId, CommandFormat, NodeId, Term};
 
 use super::connection::State;
-use super::wire::hello::{self, HELLO_LEN, Hello, HelloError, PROOF_LEN, VERDICT_LEN, Verdict};
+use super::wire::hello::{
+    self, HELLO_LEN, Hello, HelloError, PROOF_LEN, VERDICT_LEN, Verdict, Versions,
+};
 use super::{ConnectionId, Peers};
 use crate::auth::token::AuthToken;
 
@@ -59,7 +61,7 @@ impl Peers {
         // Connection IDs are never reused, so neither are nonces.
         let nonce = Sha256::new_with_prefix(setup.nonce_seed).chain_update(id.0.to_le_bytes());
         Hello {
-            versions: hello::SUPPORTED_VERSIONS,
+            versions: Versions::carrying(self.raft.command_format),
             slot: setup.slot.unwrap_or(SLOT_UNKNOWN),
             cluster_id: setup.cluster_id.0,
             node_id: setup.node_id.0,
@@ -85,8 +87,10 @@ impl Peers {
         token: AuthToken,
         remote: &[u8; HELLO_LEN],
     ) -> Result<(), String> {
-        let remote = Hello::parse(remote);
-        if let Err(error @ (HelloError::Version(_) | HelloError::Field)) = remote {
+        let remote = self.parse_hello(remote);
+        if let Err(error) = remote
+            && error != HelloError::Magic
+        {
             self.on_undecodable_hello(id, error);
         }
         let remote = remote.map_err(|error| error.to_string())?;
@@ -107,7 +111,9 @@ impl Peers {
         remote: &[u8; HELLO_LEN],
         proof: &[u8; PROOF_LEN],
     ) -> Result<(), String> {
-        let remote = Hello::parse(remote).map_err(|error| error.to_string())?;
+        let remote = self
+            .parse_hello(remote)
+            .map_err(|error| error.to_string())?;
         let tokens = self.setup.tokens.get();
         let proves = |token: &&AuthToken| hello::verify_dialer(token.bytes(), &own, &remote, proof);
         let token = tokens.iter().find(proves).ok_or(WRONG_TOKEN)?.clone();
@@ -142,9 +148,31 @@ impl Peers {
         Ok(())
     }
 
+    fn parse_hello(&self, bytes: &[u8; HELLO_LEN]) -> Result<Hello, HelloError> {
+        let hello = Hello::parse(bytes)?;
+        match hello.versions.command_format() < self.raft.command_format {
+            true => Err(HelloError::Outdated(hello.versions)),
+            false => Ok(hello),
+        }
+    }
+
     fn authenticated(&mut self, id: ConnectionId, transcript: Transcript) -> Result<(), String> {
         let version = transcript.remote.versions.agree(hello::SUPPORTED_VERSIONS);
         tracing::debug!(node = %transcript.claim().node_id, version, "peer authenticated");
+        let format = transcript.remote.versions.command_format();
+        let is_known = |node| self.raft.config.is_member(node) || self.routes.contains_key(&node);
+        self.command_formats.retain(|&node, _| is_known(node));
+        self.command_formats
+            .insert(transcript.claim().node_id, format);
         self.begin_identity_check(id, transcript)
+    }
+
+    /// The newest format of commands that `node` could read when it last connected to this process.
+    #[must_use]
+    pub fn command_format_of(&self, node: NodeId) -> Option<CommandFormat> {
+        match node == self.setup.node_id {
+            true => Some(CommandFormat::NEWEST),
+            false => self.command_formats.get(&node).copied(),
+        }
     }
 }

@@ -42,7 +42,7 @@ use ticketing_raftlog::admission::{
 };
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::{Config, EntryId};
-use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
+use ticketing_raftlog::{ClusterId, CommandFormat, LogIndex, NodeId, PeersFile, Reserve, Term};
 use wire::{Body, Frame};
 
 use crate::address::Address;
@@ -126,6 +126,8 @@ pub struct RaftState {
     pub tail_uncertain: bool,
     /// The last committed entry that this node has persisted.
     pub durable_commit: EntryId,
+    /// The newest format that this node's commands may have. A peer that cannot read it is refused.
+    pub command_format: CommandFormat,
 }
 
 /// This node's connections to its peers.
@@ -138,6 +140,7 @@ pub struct Peers {
     refused: BTreeMap<NodeId, AdmissionError>,
     incompatible: BTreeMap<NodeId, Incompatibility>,
     token_offsets: BTreeMap<Term, u64>,
+    command_formats: BTreeMap<NodeId, CommandFormat>,
     // Some address has not been tried since the process started.
     is_starting: bool,
     addresses: AddressTable,
@@ -177,6 +180,7 @@ impl Peers {
             refused: BTreeMap::new(),
             incompatible: BTreeMap::new(),
             token_offsets: BTreeMap::new(),
+            command_formats: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
             profile: (setup.profile.version(), setup.profile.get()),

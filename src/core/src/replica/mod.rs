@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
-use ticketing_raftlog::{BootTime, Durability, Log, LogIndex, Opened};
+use ticketing_raftlog::{BootTime, CommandFormat, Durability, Log, LogIndex, Opened};
 
 use crate::bug;
 use crate::channels::flags::NodeFlags;
@@ -172,6 +172,9 @@ impl Replica {
             .transpose()?;
         if let Some(dropped) = &dropped_writes {
             setup.flags.set_grants_from_ms(dropped.grants_from_ms());
+        }
+        if setup.cluster.is_none() {
+            setup.flags.set_usable_format(CommandFormat::NEWEST);
         }
         setup.counters.set_disk_space(opened.data_dir.space());
         let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
@@ -427,7 +430,10 @@ impl Replica {
                 )?;
                 return written.map_or(Ok(()), |written| self.compact(written));
             }
-            Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
+            Done::Restore(chunk) => {
+                self.writer.raise_command_format(chunk.command_format());
+                return self.restore.chunk_read(*chunk, &mut self.dispatcher);
+            }
             Done::ReadChunk(read) => {
                 let cluster = cluster::of(&mut self.cluster);
                 cluster.snapshot_sender.send(&read, &mut cluster.peers);
@@ -592,6 +598,9 @@ impl Replica {
             self.flags.set_log_refusal(refusal);
         }
         counters.turns.add(1);
+        counters
+            .command_format
+            .set(self.writer.command_format() as u64);
         counters.term.set(core.term().0);
         counters.last_index.set(core.last_index().0);
         counters.persisted_index.set(core.persisted().0);

@@ -1,21 +1,23 @@
 //! The commands that change a room's record. `docs/reference/log-format.md` has their layout.
 
-use core::net::IpAddr;
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _, TryGetError};
-use ipnet::IpNet;
-use ticketing_protocol::extension::{HealthCheck, HealthFailure, SigningKey, is_valid_room_name};
+use ticketing_protocol::extension::{SigningKey, is_valid_room_name};
+use ticketing_raftlog::CommandFormat;
 use ticketing_raftlog::limits::MAX_PAYLOAD_BYTES;
 
-use super::limits::{
-    EXEMPT_NETWORKS_MAX, LIST_NUMBERS_MAX, LIST_RANGES_MAX, NUMBERS_MAX, PAGE_NUMBERS,
+use super::fields::{
+    Decoded, get_bool, get_count, get_length, get_ranges, get_runs, get_settings, put_list,
+    put_range, put_settings, require,
 };
+use super::limits::{EXEMPT_NETWORKS_MAX, LIST_NUMBERS_MAX, LIST_RANGES_MAX, PAGE_NUMBERS};
 use super::ranges::Ranges;
 use super::settings::Settings;
 
-/// The first byte of every room command, which distinguishes it from the lock table's commands.
-const TAG: u8 = 7;
+/// The first byte of a room command in each [`CommandFormat`]. It distinguishes the command from the lock table's.
+const TAG_V1: u8 = 7;
+const TAG_V2: u8 = 8;
 /// An upper bound on the size of a command without its lists.
 const FIXED_BYTES_MAX: usize = 2_048;
 const _: () = assert!(
@@ -104,7 +106,7 @@ pub struct Update {
     pub abandoned: Ranges,
     /// How many further numbers are issued.
     pub joins: u32,
-    /// The numbers whose sessions start, in ascending order.
+    /// The numbers whose sessions start, in the order of their places.
     pub calls: Ranges,
 }
 
@@ -123,8 +125,6 @@ pub enum Voids {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("room command has an invalid {0}")]
 pub struct InvalidRoomCommand(pub(super) &'static str);
-
-type Decoded<T> = Result<T, InvalidRoomCommand>;
 
 impl From<TryGetError> for InvalidRoomCommand {
     fn from(_: TryGetError) -> Self {
@@ -176,9 +176,28 @@ impl RoomCommand {
     #[inline]
     pub fn name_in(payload: &[u8]) -> Option<&[u8]> {
         match payload {
-            [TAG, len, rest @ ..] => rest.get(..usize::from(*len)),
+            [TAG_V1 | TAG_V2, len, rest @ ..] => rest.get(..usize::from(*len)),
             _ => None,
         }
+    }
+
+    /// The format of any command, including the lock table's.
+    #[inline]
+    pub fn format_of(payload: &[u8]) -> CommandFormat {
+        match payload {
+            [TAG_V2, ..] => CommandFormat::V2,
+            _ => CommandFormat::V1,
+        }
+    }
+
+    /// The oldest format that can express the command, in which it is encoded.
+    pub fn format(&self) -> CommandFormat {
+        let settings = match &self.operation {
+            RoomOperation::Create(header) => Some(&header.settings),
+            RoomOperation::Update(update) => update.settings.as_ref(),
+            RoomOperation::Delete | RoomOperation::Page { .. } => None,
+        };
+        settings.map(Settings::format).unwrap_or_default()
     }
 
     /// Whether the command changes more than the room's numbers and its clock.
@@ -199,7 +218,11 @@ impl RoomCommand {
     /// If the name or a setting is invalid. An undecodable entry must never reach the log.
     pub fn encode(&self, out: &mut Vec<u8>) {
         assert!(is_valid_room_name(&self.name), "invalid room name");
-        out.put_slice(&[TAG, self.name.len() as u8]);
+        let tag = match self.format() {
+            CommandFormat::V1 => TAG_V1,
+            CommandFormat::V2 => TAG_V2,
+        };
+        out.put_slice(&[tag, self.name.len() as u8]);
         out.put_slice(self.name.as_bytes());
         out.put_u64_le(self.clock_ms);
         match &self.operation {
@@ -255,6 +278,7 @@ impl RoomCommand {
             .filter(|it| is_valid_room_name(it))
             .ok_or(InvalidRoomCommand("name"))?;
         let input = &mut &payload[2 + name.len()..];
+        let format = Self::format_of(payload);
         let clock_ms = get_count(input)?;
         let operation = match input.try_get_u8()? {
             1 => {
@@ -263,7 +287,7 @@ impl RoomCommand {
                 RoomOperation::Create(Box::new(Header {
                     id,
                     key,
-                    settings: get_settings(input)?,
+                    settings: get_settings(input, format)?,
                     issued: get_count(input)?,
                     called: get_count(input)?,
                     highest_called: get_count(input)?,
@@ -275,7 +299,9 @@ impl RoomCommand {
                 }))
             }
             2 => RoomOperation::Update(Box::new(Update {
-                settings: get_bool(input)?.then(|| get_settings(input)).transpose()?,
+                settings: get_bool(input)?
+                    .then(|| get_settings(input, format))
+                    .transpose()?,
                 ends_sessions: match input.try_get_u8()? {
                     0 => None,
                     1 => Some(Voids::CalledPasses),
@@ -301,134 +327,11 @@ impl RoomCommand {
             _ => return Err(InvalidRoomCommand("kind")),
         };
         require(input.is_empty(), "length")?;
-        Ok(Self {
+        let command = Self {
             name: name.to_owned(),
             clock_ms,
             operation,
-        })
+        };
+        require(command.format() == format, "format").map(|()| command)
     }
-}
-
-fn put_settings(settings: &Settings, out: &mut Vec<u8>) {
-    assert_eq!(settings.check(), Ok(()));
-    out.put_u32_le(settings.rate_per_min);
-    out.put_u32_le(settings.session_s);
-    out.put_u64_le(settings.opens_at_unix_ms);
-    out.put_slice(
-        &[
-            settings.is_scheduled,
-            settings.is_paused,
-            settings.is_closed,
-        ]
-        .map(u8::from),
-    );
-    out.put_u32_le(settings.network_share_per_mille);
-    out.put_u32_le(settings.pass_limit_per_min);
-    put_list(&settings.exempt_networks, out, |network, out| {
-        out.put_slice(&[network.addr().is_ipv6().into(), network.prefix_len()]);
-        match network.addr() {
-            IpAddr::V4(it) => out.put_slice(&it.octets()),
-            IpAddr::V6(it) => out.put_slice(&it.octets()),
-        }
-    });
-    let check = &settings.health_check;
-    out.put_u8(HealthFailure::encode(settings.suspension));
-    out.put_u32_le(check.timeout_ms);
-    for text in [
-        &check.url,
-        &check.expect,
-        &settings.cookie_domain,
-        &settings.title,
-        &settings.message,
-    ] {
-        put_list(text.as_bytes(), out, |&byte, out| out.put_u8(byte));
-    }
-}
-
-fn put_range(range: &Range<u64>, out: &mut Vec<u8>) {
-    out.put_u64_le(range.start);
-    out.put_u16_le((range.end - range.start) as u16);
-}
-
-fn put_list<T>(items: &[T], out: &mut Vec<u8>, put: impl Fn(&T, &mut Vec<u8>)) {
-    out.put_u16_le(items.len() as u16);
-    items.iter().for_each(|it| put(it, out));
-}
-
-fn get_settings(input: &mut &[u8]) -> Decoded<Settings> {
-    let settings = Settings {
-        rate_per_min: input.try_get_u32_le()?,
-        session_s: input.try_get_u32_le()?,
-        opens_at_unix_ms: input.try_get_u64_le()?,
-        is_scheduled: get_bool(input)?,
-        is_paused: get_bool(input)?,
-        is_closed: get_bool(input)?,
-        network_share_per_mille: input.try_get_u32_le()?,
-        pass_limit_per_min: input.try_get_u32_le()?,
-        exempt_networks: get_list(input, get_network)?,
-        suspension: HealthFailure::decode(input.try_get_u8()?)
-            .map_err(|_| InvalidRoomCommand("suspension"))?,
-        health_check: HealthCheck {
-            timeout_ms: input.try_get_u32_le()?,
-            url: get_text(input)?,
-            expect: get_text(input)?,
-        },
-        cookie_domain: get_text(input)?,
-        title: get_text(input)?,
-        message: get_text(input)?,
-    };
-    require(settings.check().is_ok(), "setting").map(|()| settings)
-}
-
-fn get_network(input: &mut &[u8]) -> Decoded<IpNet> {
-    let (is_ipv6, prefix_len) = (get_bool(input)?, input.try_get_u8()?);
-    let address = match is_ipv6 {
-        true => IpAddr::V6(input.try_get_u128()?.into()),
-        false => IpAddr::V4(input.try_get_u32()?.into()),
-    };
-    IpNet::new(address, prefix_len).map_err(|_| InvalidRoomCommand("network"))
-}
-
-fn get_text(input: &mut &[u8]) -> Decoded<String> {
-    String::from_utf8(get_list(input, |it| Ok(it.try_get_u8()?))?)
-        .map_err(|_| InvalidRoomCommand("text"))
-}
-
-fn get_runs(input: &mut &[u8]) -> Decoded<Vec<(Range<u64>, u32)>> {
-    let runs = get_list(input, |it| Ok((get_range(it)?, it.try_get_u32_le()?)))?;
-    let numbers: u64 = runs.iter().map(|it| it.0.end - it.0.start).sum();
-    require(numbers <= PAGE_NUMBERS, "page").map(|()| runs)
-}
-
-fn get_ranges(input: &mut &[u8]) -> Decoded<Ranges> {
-    Ranges::new(get_list(input, get_range)?).ok_or(InvalidRoomCommand("count"))
-}
-
-fn get_range(input: &mut &[u8]) -> Decoded<Range<u64>> {
-    let (start, len) = (get_count(input)?, input.try_get_u16_le()?);
-    require(start > 0 && len > 0, "number").map(|()| start..start + u64::from(len))
-}
-
-fn get_list<T>(input: &mut &[u8], get: impl Fn(&mut &[u8]) -> Decoded<T>) -> Decoded<Vec<T>> {
-    (0..input.try_get_u16_le()?).map(|_| get(input)).collect()
-}
-
-/// Reads a count, and refuses an impossibly large one, so that later arithmetic cannot overflow.
-fn get_count(input: &mut &[u8]) -> Decoded<u64> {
-    let count = input.try_get_u64_le()?;
-    require(count < 1 << 52, "count").map(|()| count)
-}
-
-fn get_length(input: &mut &[u8]) -> Decoded<u32> {
-    let length = input.try_get_u32_le()?;
-    require(u64::from(length) <= NUMBERS_MAX, "count").map(|()| length)
-}
-
-fn get_bool(input: &mut &[u8]) -> Decoded<bool> {
-    let byte = input.try_get_u8()?;
-    require(byte <= 1, "flag").map(|()| byte == 1)
-}
-
-fn require(holds: bool, part: &'static str) -> Decoded<()> {
-    holds.then_some(()).ok_or(InvalidRoomCommand(part))
 }

@@ -1,12 +1,15 @@
 //! The leader's view of the shop's health, from the checks that gateways report.
 //!
-//! One gateway's success shows that the shop works, whereas its failure may be the gateway's own fault.
-//! So a suspension needs all gateways to agree, and any one of them ends it.
+//! The results of all gateways form one sequence, so that more gateways do not weaken the check. A failure may be the
+//! gateway's own fault, so a gateway that keeps failing is ignored while another succeeds.
 
 use serde::{Deserialize, Serialize};
 use ticketing_protocol::extension::{HealthCheck, HealthFailure};
 
-use super::limits::{GATEWAY_SILENCE_MS, GATEWAYS_TRACKED, HEALTH_FAILURES, HEALTH_INTERVAL_MS};
+use super::limits::{
+    GATEWAY_SILENCE_MS, GATEWAYS_TRACKED, HEALTH_FAILURES, HEALTH_FAILURES_IGNORED_AFTER,
+    HEALTH_INTERVAL_MS,
+};
 use crate::bug;
 
 /// A summary of the gateways' latest health checks.
@@ -28,6 +31,19 @@ pub(super) struct Health {
     checkers: Vec<Checker>,
     /// The message of the failed check that got furthest. One message per gateway would take too much memory.
     error: String,
+    /// In the sequence of all results that count.
+    failures_in_a_row: u32,
+    verdict: Verdict,
+}
+
+/// The conclusion from the sequence of results.
+#[derive(Clone, Copy, Debug, Default)]
+enum Verdict {
+    /// This leader has too few results, so the record's suspension stands.
+    #[default]
+    Unknown,
+    Healthy,
+    Failing(HealthFailure),
 }
 
 /// A gateway that runs the health check, identified by its connection.
@@ -59,8 +75,7 @@ pub(super) struct Outcome {
 }
 
 impl Health {
-    /// Records that a gateway is connected. Calls are not suspended until this gateway's checks have failed
-    /// too, or are overdue.
+    /// Records that a gateway is connected.
     pub fn register(&mut self, now_ms: u64, connection: u64, role: GatewayRole) {
         let serves_visitors = role == GatewayRole::Serving;
         self.checkers.retain(|it| it.is_connected(now_ms));
@@ -79,7 +94,14 @@ impl Health {
         }
     }
 
-    pub fn report(&mut self, now_ms: u64, connection: u64, outcome: Outcome, detail: &str) {
+    pub fn report(
+        &mut self,
+        now_ms: u64,
+        connection: u64,
+        check: &HealthCheck,
+        outcome: Outcome,
+        detail: &str,
+    ) {
         self.register(now_ms, connection, GatewayRole::Assisting);
         let Some(checker) = self.checker(connection) else {
             return;
@@ -89,6 +111,8 @@ impl Health {
             Some(_) => checker.failures_in_a_row.saturating_add(1),
             None => 0,
         };
+        let own_failures = checker.failures_in_a_row;
+        self.extend_sequence(now_ms, check, own_failures);
         if outcome.failure.is_some()
             && self
                 .checkers
@@ -104,34 +128,22 @@ impl Health {
         for it in &mut self.checkers {
             (it.reported_ms, it.latest, it.failures_in_a_row) = (now_ms, None, 0);
         }
+        self.failures_in_a_row = 0;
+        self.verdict = Verdict::Unknown;
     }
 
     /// Returns the failure for which calls should be suspended, or `None` if they should run. Returns `current`
     /// while the results are inconclusive.
     pub fn suspension(
         &self,
-        now_ms: u64,
         check: &HealthCheck,
         current: Option<HealthFailure>,
     ) -> Option<HealthFailure> {
-        // A gateway whose results are overdue must not prevent a suspension.
-        let patience_ms = 2 * HEALTH_INTERVAL_MS + u64::from(check.timeout_ms);
-        let checkers = || {
-            self.connected(now_ms)
-                .filter(|it| now_ms <= it.reported_ms + patience_ms)
-        };
-        let failures_min = if bug::SuspendsAtFirstFailure.injected() {
-            1
-        } else {
-            HEALTH_FAILURES
-        };
-        let current = current.filter(|_| !bug::FailoverEndsSuspension.injected());
-        if check.url.is_empty() || checkers().any(Checker::is_succeeding) {
-            None
-        } else if checkers().all(|it| it.failures_in_a_row >= failures_min) {
-            checkers().filter_map(Checker::failure).max().or(current)
-        } else {
-            current
+        match self.verdict {
+            _ if check.url.is_empty() => None,
+            Verdict::Unknown => current.filter(|_| !bug::FailoverEndsSuspension.injected()),
+            Verdict::Healthy => None,
+            Verdict::Failing(failure) => Some(failure),
         }
     }
 
@@ -162,6 +174,31 @@ impl Health {
         })
     }
 
+    /// Adds a result, after which its gateway has `own_failures` in a row.
+    fn extend_sequence(&mut self, now_ms: u64, check: &HealthCheck, own_failures: u32) {
+        if own_failures == 0 {
+            self.failures_in_a_row = 0;
+            self.verdict = Verdict::Healthy;
+            return;
+        }
+        // An overdue result says nothing about the shop.
+        let patience_ms = 2 * HEALTH_INTERVAL_MS + u64::from(check.timeout_ms);
+        let recent = || {
+            self.connected(now_ms)
+                .filter(|checker| now_ms <= checker.reported_ms + patience_ms)
+        };
+        if own_failures > HEALTH_FAILURES_IGNORED_AFTER && recent().any(Checker::reaches_shop) {
+            return;
+        }
+        let furthest = recent().filter_map(Checker::failure).max();
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        if (self.failures_in_a_row >= HEALTH_FAILURES || bug::SuspendsAtFirstFailure.injected())
+            && let Some(failure) = furthest
+        {
+            self.verdict = Verdict::Failing(failure);
+        }
+    }
+
     fn connected(&self, now_ms: u64) -> impl Iterator<Item = &Checker> {
         self.checkers
             .iter()
@@ -180,8 +217,9 @@ impl Checker {
         now_ms <= self.heard_ms + GATEWAY_SILENCE_MS
     }
 
-    fn is_succeeding(&self) -> bool {
-        self.latest.is_some() && self.failures_in_a_row == 0
+    /// Tolerates a single failure, which an ignored gateway would otherwise turn into a suspension.
+    fn reaches_shop(&self) -> bool {
+        self.latest.is_some() && self.failures_in_a_row < HEALTH_FAILURES
     }
 
     fn failure(&self) -> Option<HealthFailure> {

@@ -10,7 +10,8 @@ pub const ROOMS_MAX: u64 = 256;
 /// three quarters of it.
 pub const NUMBERS_MAX: u64 = 1 << 24;
 /// The worst-case memory of a number. It takes 6 bytes in each of three maps: the record, a snapshot in
-/// progress, and the leader's presence. The rest covers spare capacity and queued requests.
+/// progress, and the leader's presence. The rest covers spare capacity, queued requests, and at most 2 bytes
+/// for its place in a draw.
 pub const NUMBER_BYTES: u64 = 24;
 /// The highest [`RoomLimits::queued_requests`]. Each join waits for its commit, so no command issues more numbers.
 pub const QUEUED_REQUESTS_MAX: usize = 1 << 16;
@@ -44,8 +45,10 @@ pub const HEALTH_TIMEOUT_MS: RangeInclusive<u32> = 100..=30_000;
 pub const HEALTH_TIMEOUT_MS_DEFAULT: u32 = 2_000;
 /// The time between the starts of a gateway's health checks. A slower check delays the next one.
 pub const HEALTH_INTERVAL_MS: u64 = 2_000;
-/// Calls are suspended once every gateway has had this many failures in a row.
+/// Calls are suspended after this many failures in a row, from any gateways.
 pub const HEALTH_FAILURES: u32 = 2;
+/// After this many failures in a row at one gateway, its further ones are ignored while another gateway succeeds.
+pub const HEALTH_FAILURES_IGNORED_AFTER: u32 = 10;
 /// The most gateways per room that the leader tracks. It serves further ones, but ignores their health checks.
 pub const GATEWAYS_TRACKED: usize = 64;
 
@@ -59,12 +62,18 @@ pub const PRESENT_NUMBERS_PER_BURST: u64 = 100;
 pub const SITE_SHARES: u64 = 4;
 /// A room is *quiet* if it is calling numbers and a newcomer would wait less than this. Otherwise it is *busy*.
 pub const QUIET_WAIT_MS: u64 = 5_000;
-/// When a quiet room becomes busy, each number that it issued up to this long before counts against its network's
-/// burst. Those numbers are the front of the new queue.
+/// A number that a quiet room issues counts against its network's burst for this long. If the room becomes busy
+/// meanwhile, the number counts for the whole rush, because it is at the front of the new queue.
 pub const QUIET_JOINS_WINDOW_MS: u64 = 10_000;
 /// A quiet room remembers this many of its latest joins. That covers [`QUIET_JOINS_WINDOW_MS`] at up to 3,000 joins
 /// a minute.
 pub const QUIET_JOINS_TRACKED: usize = 512;
+/// The most joins that a room holds at a time. They also take at most a quarter of
+/// [`RoomLimits::queued_requests`].
+pub const HELD_JOINS_MAX: usize = 2_048;
+/// Unused calls count as spare when they are within this time of overflowing, so that none is lost between two
+/// commands.
+pub const SPARE_MS: u64 = 100;
 /// A limit on each network's joins that applies even in a quiet room. Without it, one network could fill the
 /// room's memory with sessions.
 pub const FLOOD_JOINS_PER_MIN: u64 = 30_000;
@@ -89,6 +98,8 @@ pub const CALL_INTERVAL_MS: u64 = 100;
 pub const SWEEP_INTERVAL_MS: u64 = 250;
 /// The most pages of one room that a sweep updates. The next sweep continues after them.
 pub const SWEEP_PAGES: usize = 256;
+/// The most pages of a draw whose places are indexed in one turn of the shard.
+pub const INDEXED_PAGES_PER_STEP: usize = 4;
 /// The most ranges in each of a command's lists of numbers. Further ones are left for the next command.
 pub const LIST_RANGES_MAX: usize = 256;
 /// The most numbers in each of a command's lists. This bounds the time to apply a command.

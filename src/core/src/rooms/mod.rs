@@ -15,7 +15,7 @@
 //!
 //! - A visitor *joins*, and the room *issues* the next number.
 //! - The number is *present* while its visitor keeps polling. Otherwise it is *absent*, and is skipped.
-//! - The leader *calls* the lowest present numbers, at the room's rate. A call starts the number's *session*.
+//! - The leader *calls* the first present numbers, at the room's rate. A call starts the number's *session*.
 //! - The next poll collects a *pass*, the cookie that opens the shop. This is the visitor's *first entry*.
 //! - The number is *retired*, which removes it from the record, after its session or a long absence. A full
 //!   room *evicts* absent numbers: it retires them early.
@@ -24,7 +24,8 @@
 //!
 //! - The *shop* is the site that the room protects.
 //! - A *network* is an IPv4 address or an IPv6 /56. Its *share* limits how many numbers it may take.
-//! - A room is *quiet* while a newcomer hardly has to wait, and otherwise *busy*. Shares apply only in a busy room.
+//! - A room is *quiet* while a newcomer hardly has to wait, and otherwise *busy*. Shares apply in a busy room. A
+//!   quiet one *holds* the joins beyond a network's burst, until it has a *spare* call that would otherwise be lost.
 //! - An *outage* is a period in which visitors cannot poll, because the leader, the gateways or the proxy are down.
 //! - A periodic *sweep* finds the numbers that have become absent, have returned, or can be retired.
 //! - An *abandoned* number became absent without ever polling.
@@ -35,6 +36,8 @@
 //! - Each pass records the room's *generation*. Raising the generation voids the existing passes.
 //! - A *scheduled* room calls no number until its *opening*. The opening raises the generation, but spares the
 //!   passes of invited visitors.
+//! - Numbers are called in the order of their *places*. A number is its own place, unless it is in the room's
+//!   *draw*, which shuffles the numbers that were issued before the opening.
 //!
 //! # Clocks
 //!
@@ -43,13 +46,17 @@
 
 mod activity;
 mod command;
+mod draw;
+mod fields;
 mod gateways;
 mod health;
+mod held;
 mod invitation;
 pub mod limits;
 mod network;
 mod number_map;
 mod pacing;
+mod places;
 mod presence;
 mod quota;
 mod ranges;
@@ -58,6 +65,7 @@ mod refusals;
 mod scheduler;
 mod settings;
 mod shares;
+mod shuffle;
 mod skip;
 mod snapshot;
 mod status;
@@ -69,6 +77,7 @@ pub use activity::Activity;
 pub use command::{
     Header, InvalidRoomCommand, NumberState, RoomCommand, RoomOperation, Update, Voids,
 };
+pub use draw::{DrawSetting, DrawStatus};
 pub use health::HealthStatus;
 pub use invitation::Invitation;
 pub use limits::RoomLimits;
@@ -76,9 +85,10 @@ pub use network::Network;
 pub use quota::Quota;
 pub use ranges::Ranges;
 pub use refusals::{NetworkRefusals, Refusals};
-pub use settings::{Change, Settings, parse_cidr};
+pub use settings::{Change, Closer, Settings, parse_cidr};
+pub use shuffle::Shuffle;
 pub use skip::NumberSkips;
-pub use snapshot::{RoomCapture, commands_in_chunk};
+pub use snapshot::{RoomCapture, commands_in_chunk, format_of_chunk};
 pub use status::RoomStatus;
 pub use table::RoomTable;
 pub use types::{Now, Rejection, RoomOutputs, RoomResult};

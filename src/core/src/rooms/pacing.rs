@@ -18,7 +18,7 @@
 //! At 600 calls a minute the interval is 67 ms. With a tolerance of 200 ms, four of 100 simultaneous visitors
 //! enter at once, and the last after 6.4 s.
 
-use super::limits::{BURST_MS, DELAY_MS_MAX};
+use super::limits::{BURST_MS, DELAY_MS_MAX, SPARE_MS};
 use crate::bug;
 
 /// The cost of a call. It equals the milliseconds in a minute, so each millisecond earns exactly `rate_per_min`
@@ -90,6 +90,18 @@ impl Pacing {
         self.credits_at(now_ms) / CREDITS_PER_CALL
     }
 
+    /// How many of [`Self::calls_allowed`] are about to be lost, because the bucket is as good as full.
+    pub fn spare_calls(&self, now_ms: u64) -> u64 {
+        self.calls_allowed(now_ms)
+            .saturating_sub(self.reserved_calls())
+    }
+
+    /// When the bucket will have a spare call, if no call is made meanwhile. It is after the last [`Self::spend`].
+    pub fn next_spare_ms(&self) -> u64 {
+        let missing = ((self.reserved_calls() + 1) * CREDITS_PER_CALL).saturating_sub(self.credits);
+        self.counted_at_ms + missing.div_ceil(self.rate_per_min).max(1)
+    }
+
     /// Whether the rate allows this many calls in less than `within_ms`.
     pub fn allows_within(&self, now_ms: u64, calls: u64, within_ms: u64) -> bool {
         calls * CREDITS_PER_CALL < self.credits_at(now_ms) + within_ms * self.rate_per_min
@@ -117,6 +129,16 @@ impl Pacing {
         let due_us = self.next_entry_us.clamp(now_ms * 1_000, latest_ms * 1_000);
         self.next_entry_us = due_us + self.time_for_entries_us(1);
         (due_us / 1_000).saturating_sub(now_ms + tolerance_ms)
+    }
+
+    /// How many calls the rate earns in this time, rounded up.
+    pub fn calls_in(&self, duration_ms: u64) -> u64 {
+        (duration_ms * self.rate_per_min).div_ceil(CREDITS_PER_CALL)
+    }
+
+    /// The calls in a full bucket that are not spare.
+    fn reserved_calls(&self) -> u64 {
+        self.calls_in(BURST_MS) - self.calls_in(SPARE_MS)
     }
 
     fn time_for_entries_us(&self, entries: u64) -> u64 {

@@ -3,9 +3,13 @@
 //! A poll only moves a deadline here, and writes nothing to the log. Sweeps log the numbers that have become
 //! absent or have returned, in batches. A number counts as present until a sweep finds it overdue.
 
+use std::ops::Range;
+
 use super::command::Update;
-use super::limits::SWEEP_PAGES;
+use super::limits::{PAGE_NUMBERS, SWEEP_PAGES};
 use super::number_map::NumberMap;
+use super::places::Places;
+use super::shuffle::Shuffle;
 use crate::bug;
 
 /// Times are stored as ticks of this length. 31 bits of ticks last for 6 years of leadership.
@@ -20,6 +24,8 @@ pub(super) struct Presence {
     /// The present numbers that wait for a call. In each value, bit 0 is the [`UNPOLLED`] flag, and the other
     /// bits are the number's deadline in ticks.
     present: NumberMap,
+    /// The order of the present numbers that are in a draw. `None` until the draw.
+    places: Option<Places>,
     /// The numbers that have polled again, but that the record still lists as absent.
     returned: Vec<u64>,
     /// When each called visitor may enter the shop, in ticks. The time is chosen when the visitor collects its
@@ -47,6 +53,7 @@ impl Presence {
         Self {
             began_ms: now_ms,
             present,
+            places: None,
             returned: Vec::new(),
             entries: NumberMap::default(),
             grace: Grace::default(),
@@ -62,9 +69,33 @@ impl Presence {
         self.present.get(number).is_some()
     }
 
-    /// How many present numbers are lower than `number`.
+    /// How many present numbers have a lower place than `number`.
     pub fn ahead(&self, number: u64) -> u32 {
-        self.present.rank(number)
+        match &self.places {
+            Some(places) => places.ahead(number, &self.present),
+            None => self.present.rank(number),
+        }
+    }
+
+    /// Gives the numbers of a draw their places. None of them is called while [`Self::is_indexing`].
+    pub fn draw(&mut self, shuffle: Shuffle) {
+        self.places = Some(Places::new(shuffle));
+        self.continue_indexing();
+    }
+
+    pub fn is_indexing(&self) -> bool {
+        self.places
+            .as_ref()
+            .is_some_and(|places| !places.is_complete())
+    }
+
+    /// Does a bounded part of the work that [`Self::draw`] has left, if there is any.
+    pub fn continue_indexing(&mut self) {
+        if let Some(places) = &mut self.places
+            && !places.is_complete()
+        {
+            places.build_step(&self.present);
+        }
     }
 
     /// Makes up for an outage that began at `from_ms`: the numbers that were present then stay present until
@@ -84,10 +115,17 @@ impl Presence {
 
     /// Records a poll of an uncalled number.
     pub fn renew(&mut self, number: u64, until_ms: u64) {
-        if self.present.insert(number, 2 * self.tick_after(until_ms))
-            && !bug::ForgetsReturns.injected()
-        {
+        let has_returned = self.present.insert(number, 2 * self.tick_after(until_ms));
+        if !has_returned {
+            return;
+        }
+        if !bug::ForgetsReturns.injected() {
             self.returned.push(number);
+        }
+        if let Some(places) = &mut self.places
+            && !bug::ReturnLosesPlace.injected()
+        {
+            places.insert(number);
         }
     }
 
@@ -102,32 +140,23 @@ impl Presence {
             self.entries = NumberMap::default();
         }
         for range in update.retired.as_slice() {
-            self.present.remove(range, |_, _| {});
+            self.remove(range);
             self.entries.remove(range, |_, _| {});
         }
         for range in update.calls.as_slice() {
             if !bug::CallsTwice.injected() {
-                self.present.remove(range, |_, _| {});
+                self.remove(range);
             }
         }
     }
 
-    /// Adds the lowest `count` numbers that are present at `at_ms` to the update's calls. Returns `false` if
-    /// the update became full first.
-    pub fn call_lowest(&mut self, at_ms: u64, count: u64, update: &mut Update) -> bool {
-        let mut from = 0;
-        while update.calls.len() < count
-            && let Some(start) = self.present.next_page(from, u32::MAX)
-        {
-            if update.calls.is_full() || !self.sweep_page(start, at_ms, update) {
-                return false;
-            }
-            let numbers = self.present.page(start).map(|it| it.0);
-            let wanted = (count - update.calls.len()) as usize;
-            update.calls.fill(numbers.take(wanted));
-            from = start + 1;
-        }
-        true
+    /// Adds the first `count` numbers that are present at `at_ms` to the update's calls. Returns `false` if the
+    /// update became full first, or the places of a draw are not all known yet.
+    pub fn call_first(&mut self, at_ms: u64, count: u64, update: &mut Update) -> bool {
+        let drawn = self.places.as_ref().map_or(0..0, Places::range);
+        self.call_in_arrival_order(0..drawn.start, at_ms, count, update)
+            && self.call_in_drawn_order(at_ms, count, update)
+            && self.call_in_arrival_order(drawn.end..u64::MAX, at_ms, count, update)
     }
 
     /// Returns the time of a called number's first entry. `schedule` runs only once for each number, so a
@@ -161,6 +190,63 @@ impl Presence {
         }
     }
 
+    /// Like [`Self::call_first`], for a range of numbers that are their own places.
+    fn call_in_arrival_order(
+        &mut self,
+        range: Range<u64>,
+        at_ms: u64,
+        count: u64,
+        update: &mut Update,
+    ) -> bool {
+        let mut from = range.start - range.start % PAGE_NUMBERS;
+        while update.calls.len() < count
+            && let Some(start) = self.present.next_page(from, u32::MAX)
+            && start < range.end
+        {
+            if update.calls.is_full() || !self.sweep_page(start, at_ms, update) {
+                return false;
+            }
+            let numbers = self.present.page(start).map(|(number, _)| number);
+            let wanted = (count - update.calls.len()) as usize;
+            update
+                .calls
+                .fill(numbers.filter(|number| range.contains(number)).take(wanted));
+            from = start + 1;
+        }
+        true
+    }
+
+    /// Like [`Self::call_first`], for the numbers of the draw.
+    fn call_in_drawn_order(&mut self, at_ms: u64, count: u64, update: &mut Update) -> bool {
+        let mut rank = 0;
+        while update.calls.len() < count
+            && let Some(places) = &self.places
+        {
+            if !places.is_complete() || update.calls.is_full() {
+                return false;
+            }
+            let Some(number) = places.number_with_rank(rank) else {
+                break;
+            };
+            if !self.sweep_page(number - number % PAGE_NUMBERS, at_ms, update) {
+                return false;
+            }
+            // If the sweep has found the number overdue, the next one has its rank now.
+            if self.contains(number) {
+                rank += update.calls.fill([number]);
+            }
+        }
+        true
+    }
+
+    fn remove(&mut self, range: &Range<u64>) {
+        self.present.remove(range, |number, _| {
+            if let Some(places) = &mut self.places {
+                places.remove(number);
+            }
+        });
+    }
+
     /// Moves the overdue numbers of one page into `update`. Returns `false` if they did not all fit.
     fn sweep_page(&mut self, start: u64, at_ms: u64, update: &mut Update) -> bool {
         if bug::CallsAbsent.injected() {
@@ -179,6 +265,9 @@ impl Presence {
             };
             let fits = bug::ForgetsAbsences.injected() || list.fill([number]) == 1;
             is_complete &= fits;
+            if fits && let Some(places) = &mut self.places {
+                places.remove(number);
+            }
             (!fits).then_some(value)
         });
         is_complete

@@ -124,6 +124,7 @@ impl Record {
             cookie_domain: settings.cookie_domain.clone(),
             title: settings.title.clone(),
             message: settings.message.clone(),
+            draw: settings.draw.map(|draw| draw.public()),
         })
     }
 

@@ -5,12 +5,14 @@ use core::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use ticketing_protocol::extension::{
-    HealthCheck, HealthFailure, RoomState, is_valid_cookie_domain, is_valid_line,
+    DrawSeed, HealthCheck, HealthFailure, RoomState, is_valid_cookie_domain, is_valid_line,
 };
 use ticketing_protocol::limits::{
     HEALTH_EXPECT_MAX_BYTES, HEALTH_URL_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES,
 };
+use ticketing_raftlog::CommandFormat;
 
+use super::draw::DrawSetting;
 use super::limits::{
     EXEMPT_NETWORKS_MAX, HEALTH_TIMEOUT_MS, HEALTH_TIMEOUT_MS_DEFAULT, NETWORK_SHARE_PER_MILLE,
     NETWORK_SHARE_PER_MILLE_DEFAULT, PASS_LIMIT_PER_MIN, PASS_LIMIT_PER_MIN_DEFAULT, RATE_PER_MIN,
@@ -18,6 +20,7 @@ use super::limits::{
 };
 use super::network::Network;
 use super::url::parse_url;
+use crate::bug;
 use crate::fencing::PLAUSIBLE_UNIX_MS;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,9 +33,11 @@ pub struct Settings {
     /// Whether the scheduled opening is still to come. If this were computed from the time, a new leader with a
     /// slow clock could undo the opening.
     pub is_scheduled: bool,
-    /// Separate from `is_closed`, so that a shop cannot end a pause by closing and reopening.
+    pub draw: Option<DrawSetting>,
+    /// Separate from `closed_by`, so that a shop cannot end a pause by closing and reopening. The operator's close
+    /// includes a pause.
     pub is_paused: bool,
-    pub is_closed: bool,
+    pub closed_by: Option<Closer>,
     /// Why the health check has suspended the calls, if it has. The leader sets this; operators cannot.
     pub suspension: Option<HealthFailure>,
     pub health_check: HealthCheck,
@@ -49,7 +54,15 @@ pub struct Settings {
     pub message: String,
 }
 
-/// New values for some of the [`Settings`]. Applying a change twice has no further effect.
+/// The operator can undo every close, and the shop only its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Closer {
+    Shop = 1,
+    Operator,
+}
+
+/// An operator's new values for some of the [`Settings`]. Applying a change twice has no further effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Change {
@@ -59,6 +72,12 @@ pub struct Change {
     pub session_s: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opens_at_unix_ms: Option<u64>,
+    /// Whether to start a draw, which needs an opening time in the future.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub draw: bool,
+    /// The leader's admin server chooses this for `draw`. It is never in a request or in the audit log.
+    #[serde(skip)]
+    pub draw_seed: Option<DrawSeed>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub is_paused: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -94,8 +113,9 @@ impl Settings {
             session_s: SESSION_S_DEFAULT,
             opens_at_unix_ms: 0,
             is_scheduled: false,
+            draw: None,
             is_paused: false,
-            is_closed: false,
+            closed_by: None,
             suspension: None,
             health_check: HealthCheck {
                 url: String::new(),
@@ -112,7 +132,7 @@ impl Settings {
     }
 
     pub fn state(&self) -> RoomState {
-        match (self.is_closed, self.is_paused) {
+        match (self.closed_by.is_some(), self.is_paused) {
             (true, _) => RoomState::Closed,
             (_, true) => RoomState::Paused,
             _ => RoomState::Open,
@@ -147,10 +167,59 @@ impl Settings {
         self.network_share_per_mille == 0 || self.exempt_networks.iter().any(covers)
     }
 
-    /// Returns the settings after `change`. `unix_ms` is the current time. The room becomes scheduled if the
-    /// change has a different opening time that is in the future.
+    /// The oldest format of commands that can express these settings. Format 1 has no draw, and its only close of a
+    /// paused room is the operator's.
+    pub fn format(&self) -> CommandFormat {
+        match self.draw.is_some() || self.is_paused && self.closed_by == Some(Closer::Shop) {
+            true => CommandFormat::V2,
+            false => CommandFormat::V1,
+        }
+    }
+
+    /// Makes settings without a draw fit `usable`. A close cannot wait for an upgrade, so the operator's close stands
+    /// in for the shop's close of a paused room.
     #[must_use]
-    pub fn with(&self, change: &Change, unix_ms: u64) -> Self {
+    pub(super) fn within(mut self, usable: CommandFormat) -> Self {
+        if self.format() > usable {
+            self.closed_by = Some(Closer::Operator);
+        }
+        self
+    }
+
+    /// Returns the settings after the shop's close, which changes nothing in a room that the operator has closed.
+    #[must_use]
+    pub(super) fn closed_by_shop(&self, message: &str, usable: CommandFormat) -> Self {
+        let mut new = self.clone();
+        if self.closed_by != Some(Closer::Operator) {
+            new.closed_by = Some(Closer::Shop);
+            message.clone_into(&mut new.message);
+        }
+        new.within(usable.max(self.format()))
+    }
+
+    #[must_use]
+    pub(super) fn reopened_by_shop(&self) -> Self {
+        let mut new = self.clone();
+        if self.closed_by == Some(Closer::Shop) || bug::ShopReopensAnyClose.injected() {
+            new.closed_by = None;
+            new.message.clear();
+        }
+        new
+    }
+
+    /// Returns the settings after `change`, in a room that has `issued` numbers. `unix_ms` is the current time. The
+    /// room becomes scheduled if the change has a different opening time that is in the future.
+    #[must_use]
+    pub fn with(&self, change: &Change, unix_ms: u64, issued: u64) -> Self {
+        let closed_by = match change.is_closed {
+            Some(is_closed) => is_closed.then_some(Closer::Operator),
+            None => self.closed_by,
+        };
+        let new_draw = change.draw_seed.map(|seed| DrawSetting {
+            seed,
+            first: issued + 1,
+            count: None,
+        });
         let schedules = |it| it > unix_ms && it != self.opens_at_unix_ms;
         let text = |new: &Option<String>, old: &String| new.as_ref().unwrap_or(old).clone();
         let mut new = Self {
@@ -158,8 +227,13 @@ impl Settings {
             session_s: change.session_s.unwrap_or(self.session_s),
             opens_at_unix_ms: change.opens_at_unix_ms.unwrap_or(self.opens_at_unix_ms),
             is_scheduled: self.is_scheduled || change.opens_at_unix_ms.is_some_and(schedules),
-            is_paused: change.is_paused.unwrap_or(self.is_paused),
-            is_closed: change.is_closed.unwrap_or(self.is_closed),
+            draw: match bug::ReplacesSeed.injected() {
+                true => new_draw.or(self.draw),
+                false => self.draw.or(new_draw),
+            },
+            is_paused: change.is_paused.unwrap_or(self.is_paused)
+                || closed_by == Some(Closer::Operator),
+            closed_by,
             suspension: self.suspension,
             health_check: HealthCheck {
                 url: text(&change.health_url, &self.health_check.url),
@@ -221,6 +295,9 @@ impl Settings {
                 ));
             }
         }
+        if self.closed_by == Some(Closer::Operator) && !self.is_paused {
+            return Err("the operator's close must include a pause".to_owned());
+        }
         if self.opens_at_unix_ms >= PLAUSIBLE_UNIX_MS.end {
             return Err("the opening time must be before the year 2100".to_owned());
         }
@@ -262,7 +339,12 @@ impl Change {
         if let Some(url) = self.health_url.as_ref().filter(|it| !it.is_empty()) {
             parse_url(url).map_err(|error| format!("the health URL {error}"))?;
         }
-        Settings::new(*RATE_PER_MIN.start()).with(self, 0).check()
+        if self.draw && self.opens_at_unix_ms.is_none_or(|unix_ms| unix_ms == 0) {
+            return Err("a draw needs an opening time in the future".to_owned());
+        }
+        Settings::new(*RATE_PER_MIN.start())
+            .with(self, 0, 0)
+            .check()
     }
 }
 

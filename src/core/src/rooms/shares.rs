@@ -6,9 +6,9 @@
 //!
 //! A second bucket refills with time, and only stops floods.
 //!
-//! A room is *quiet* while a newcomer hardly has to wait. Its numbers are then free: they neither drain nor
-//! refill the first bucket. If they refilled it, a script could earn credits just by taking free numbers.
-//! Only the last numbers before a rush count against the burst, because they are the front of its queue.
+//! A room is *quiet* while a newcomer hardly has to wait. Its numbers then neither drain nor refill the first
+//! bucket. If they refilled it, a script could earn credits just by taking spare numbers. Instead, a network's
+//! numbers of the last seconds count against its burst, also in a rush that follows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,9 +30,9 @@ const PRUNE_LEN_MIN: usize = 64;
 
 /// The state of the queue that a newcomer finds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Load {
-    Quiet,
-    Busy { present_numbers: u64 },
+pub(super) struct Load {
+    pub is_quiet: bool,
+    pub present_numbers: u64,
 }
 
 #[derive(Debug, Default)]
@@ -86,33 +86,46 @@ impl Shares {
 
     /// Records the load that a newcomer finds. Call this before [`Self::allows`].
     pub fn observe(&mut self, now_ms: u64, load: Load) {
-        match (load, self.busy_since_clock) {
-            (Load::Quiet, _) => self.busy_since_clock = None,
-            (Load::Busy { .. }, None) => {
-                self.busy_since_clock = Some(self.clock);
-                self.quiet_joins
-                    .retain(|it| now_ms < it.0 + QUIET_JOINS_WINDOW_MS);
-            }
+        if load.is_quiet || self.busy_since_clock.is_none() {
+            let is_old = |join: &mut (u64, Network)| join.0 + QUIET_JOINS_WINDOW_MS <= now_ms;
+            while self.quiet_joins.pop_front_if(is_old).is_some() {}
+        }
+        match self.busy_since_clock {
+            _ if load.is_quiet => self.busy_since_clock = None,
+            None => self.busy_since_clock = Some(self.clock),
             // The queue's movement has paid for all of the quiet numbers.
-            (_, Some(since)) if self.clock >= since + BURST_CREDITS_MAX => self.quiet_joins.clear(),
-            (_, Some(_)) => {}
+            Some(since) if self.clock >= since + BURST_CREDITS_MAX => self.quiet_joins.clear(),
+            Some(_) => {}
         }
     }
 
-    /// Whether the network may take a number now, within both its share and [`FLOOD_JOINS_PER_MIN`].
-    pub fn allows(&self, now_ms: u64, network: Network, load: Load) -> bool {
-        let full_at_clock_max = match load {
-            Load::Quiet => u64::MAX,
-            Load::Busy { present_numbers } => {
-                let burst = NETWORK_BURST.start() + present_numbers / PRESENT_NUMBERS_PER_BURST;
-                self.clock + BURST_CREDITS_MAX.min(burst * NUMBER_CREDITS)
+    /// Whether a number is within the network's burst and share.
+    ///
+    /// In a quiet room, the network has earned `quiet_share_per_mille` of the other networks' recent numbers.
+    pub fn allows(
+        &self,
+        now_ms: u64,
+        network: Network,
+        load: Load,
+        quiet_share_per_mille: u32,
+    ) -> bool {
+        let burst = NETWORK_BURST.start() + load.present_numbers / PRESENT_NUMBERS_PER_BURST;
+        let burst_credits = BURST_CREDITS_MAX.min(burst * NUMBER_CREDITS);
+        levels(network).all(|level @ (prefix, shares)| {
+            if !load.is_quiet {
+                return self.charged(now_ms, level).full_at_clock <= self.clock + burst_credits;
             }
-        };
-        levels(network).all(|level| {
-            let bucket = self.charged(now_ms, level);
-            bucket.full_at_clock <= full_at_clock_max
-                && bucket.full_at_us <= now_ms * 1_000 + MINUTE_US
+            let own = self.quiet_joins_of(prefix);
+            let earned = (self.quiet_joins.len() as u64 - own) * u64::from(quiet_share_per_mille);
+            (own + 1) * NUMBER_CREDITS <= (burst_credits + earned) * shares
+                || bug::QuietRoomIgnoresBurst.injected()
         }) || bug::IgnoresNetworkShare.injected()
+    }
+
+    /// Whether another number would exceed [`FLOOD_JOINS_PER_MIN`].
+    pub fn is_flooding(&self, now_ms: u64, network: Network) -> bool {
+        levels(network)
+            .any(|level| self.flood_full_at_us(now_ms, level) > now_ms * 1_000 + MINUTE_US)
     }
 
     /// Remembers a number that was issued while the room was quiet, in case a rush follows.
@@ -135,20 +148,35 @@ impl Shares {
         }
     }
 
-    fn charged(&self, now_ms: u64, (prefix, shares): (Network, u64)) -> Bucket {
+    fn charged(&self, now_ms: u64, level @ (prefix, shares): (Network, u64)) -> Bucket {
         let old = self.buckets.get(&prefix).copied().unwrap_or_default();
         let full_at_clock = self.busy_since_clock.map_or(old.full_at_clock, |since| {
-            let (cost, joins) = (NUMBER_CREDITS / shares, self.quiet_joins.iter());
-            let own = joins.filter(|it| it.1 == prefix || it.1.site() == Some(prefix));
+            let cost = NUMBER_CREDITS / shares;
             // The bucket is at least as empty as if the network had taken its quiet numbers when the rush began.
-            let quiet_paid_at_clock = since + BURST_CREDITS_MAX.min(own.count() as u64 * cost);
+            let quiet_paid_at_clock =
+                since + BURST_CREDITS_MAX.min(self.quiet_joins_of(prefix) * cost);
             old.full_at_clock.max(quiet_paid_at_clock).max(self.clock) + cost
         });
         Bucket {
             full_at_clock,
-            full_at_us: old.full_at_us.max(now_ms * 1_000)
-                + MINUTE_US / FLOOD_JOINS_PER_MIN / shares,
+            full_at_us: self.flood_full_at_us(now_ms, level),
         }
+    }
+
+    /// When the bucket for floods would be full again after another number.
+    fn flood_full_at_us(&self, now_ms: u64, (prefix, shares): (Network, u64)) -> u64 {
+        let old_us = self
+            .buckets
+            .get(&prefix)
+            .map_or(0, |bucket| bucket.full_at_us);
+        old_us.max(now_ms * 1_000) + MINUTE_US / FLOOD_JOINS_PER_MIN / shares
+    }
+
+    fn quiet_joins_of(&self, prefix: Network) -> u64 {
+        let networks = self.quiet_joins.iter().map(|&(_, network)| network);
+        networks
+            .filter(|&network| network == prefix || network.site() == Some(prefix))
+            .count() as u64
     }
 }
 
@@ -163,9 +191,12 @@ fn a_crowd_neither_grows_the_table_nor_refills_a_bucket_early() {
     let network = |n: u64| Network::from(core::net::IpAddr::from((n as u32).to_be_bytes()));
     let (mut shares, mut taken) = (Shares::default(), 0);
     for n in 1..=10_000 {
-        let load = Load::Busy { present_numbers: n };
+        let load = Load {
+            is_quiet: false,
+            present_numbers: n,
+        };
         shares.observe(n, load);
-        while shares.allows(n, network(0), load) {
+        while shares.allows(n, network(0), load, 0) {
             shares.charge(n, network(0));
             taken += 1;
         }

@@ -1,9 +1,11 @@
 //! Stores rooms in a snapshot, as the commands that rebuild them. Each room takes one or more chunks.
 
 use bytes::Buf as _;
+use ticketing_raftlog::CommandFormat;
 
-use super::command::{InvalidRoomCommand, RoomCommand};
+use super::command::{InvalidRoomCommand, RoomCommand, RoomOperation};
 use super::record::Record;
+use crate::bug;
 
 /// Starts a room's chunk. A chunk of locks starts with a fencing token, which is never 0.
 const MARKER: [u8; 8] = [0; 8];
@@ -29,7 +31,13 @@ impl RoomCapture {
     /// Returns the number of commands in the next chunk, and its bytes.
     pub fn next_chunk(&mut self) -> Option<(u32, Vec<u8>)> {
         let record = self.records.last_mut()?;
-        let header = (!self.has_begun).then(|| record.header_command());
+        let mut header = (!self.has_begun).then(|| record.header_command());
+        if bug::SnapshotForgetsDraw.injected()
+            && let Some(RoomOperation::Create(header)) =
+                header.as_mut().map(|command| &mut command.operation)
+        {
+            header.settings.draw = None;
+        }
         let commands = header
             .into_iter()
             .chain(std::iter::from_fn(|| record.take_page_command()));
@@ -53,6 +61,14 @@ pub fn commands_in_chunk(
     Some(std::iter::from_fn(move || {
         (!rest.is_empty()).then(|| split_command(&mut rest).inspect_err(|_| rest = &[]))
     }))
+}
+
+/// The newest format of the commands in a chunk. Only a room's first command has settings, which decide it.
+pub fn format_of_chunk(chunk: &[u8]) -> CommandFormat {
+    let first = chunk
+        .strip_prefix(&MARKER)
+        .and_then(|rest| rest.get(size_of::<u16>()..));
+    first.map(RoomCommand::format_of).unwrap_or_default()
 }
 
 fn split_command(input: &mut &[u8]) -> Result<RoomCommand, InvalidRoomCommand> {

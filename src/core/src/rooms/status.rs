@@ -7,10 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::activity::Activity;
 use super::command::{Header, NumberState};
+use super::draw::DrawStatus;
 use super::health::HealthStatus;
 use super::record::Record;
 use super::refusals::Refusals;
 use super::scheduler::Scheduler;
+use super::settings::Closer;
 
 /// A room as operators see it, which excludes its signing key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +24,11 @@ pub struct RoomStatus {
     pub session_s: u32,
     /// In the format of RFC 3339.
     pub opens_at: Option<String>,
+    /// Whether the opening is still to come, also in a paused or closed room.
+    #[serde(default)]
+    pub is_scheduled: bool,
+    pub draw: Option<DrawStatus>,
+    pub closed_by: Option<Closer>,
     /// 0 if the limit is off.
     pub network_share_per_mille: u32,
     pub exempt_networks: Vec<IpNet>,
@@ -68,6 +75,9 @@ impl RoomStatus {
             session_s: settings.session_s,
             opens_at: (opens_at > UNIX_EPOCH)
                 .then(|| humantime::format_rfc3339_seconds(opens_at).to_string()),
+            is_scheduled: settings.is_scheduled,
+            draw: settings.draw.map(|draw| draw.public().into()),
+            closed_by: settings.closed_by,
             network_share_per_mille: settings.network_share_per_mille,
             exempt_networks: settings.exempt_networks.clone(),
             pass_limit_per_min: settings.pass_limit_per_min,

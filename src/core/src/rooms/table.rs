@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
+use ticketing_raftlog::CommandFormat;
 
 use super::command::{Header, RoomCommand, RoomOperation, Voids};
 use super::health::{GatewayRole, Outcome};
@@ -32,8 +33,10 @@ pub struct RoomTable<R> {
     is_leader: bool,
     /// The total [weight](Queued::weight) of the requests that wait for a commit, in all rooms.
     backlog: usize,
-    /// Whether some scheduler is ready to propose.
-    has_work: bool,
+    /// The newest format in which commands may be proposed.
+    usable_format: CommandFormat,
+    /// No scheduler has work before this time, other than its sweep.
+    work_at_ms: u64,
     sweep_at_ms: u64,
 }
 
@@ -55,15 +58,22 @@ impl<R> RoomTable<R> {
             creating: BTreeMap::new(),
             is_leader: false,
             backlog: 0,
-            has_work: false,
+            usable_format: CommandFormat::V1,
+            work_at_ms: u64::MAX,
             sweep_at_ms: 0,
         }
+    }
+
+    /// Sets the newest format of commands that every member can read. A new table uses only the oldest.
+    pub fn set_usable_format(&mut self, format: CommandFormat) {
+        self.usable_format = format;
     }
 
     /// Starts to serve as the leader. All commands of earlier terms must have been applied.
     pub fn lead(&mut self, now_ms: u64) {
         assert!(!self.is_leader, "the previous term has not ended");
         self.is_leader = true;
+        self.work_at_ms = 0;
         for room in self.rooms.values_mut() {
             room.scheduler =
                 Some(Scheduler::new(now_ms, &room.record, self.limits, Start::Failover).into());
@@ -111,16 +121,9 @@ impl<R> RoomTable<R> {
         );
         if is_visit || request == RoomRequest::Heartbeat {
             scheduler.record_request(now.ms, record, connection, is_visit);
-            self.has_work |= scheduler.is_ready_to_propose();
+            self.work_at_ms = self.work_at_ms.min(scheduler.next_deadline_ms(record));
         }
         let (header, backlog_max) = (record.header(), self.limits.queued_requests);
-        let set_closed = |is_closed, message| {
-            Queued::Change(Box::new(Change {
-                is_closed: Some(is_closed),
-                message,
-                ..Change::default()
-            }))
-        };
         let queued = match request {
             RoomRequest::Heartbeat | RoomRequest::Assist => {
                 let role = match request {
@@ -142,7 +145,7 @@ impl<R> RoomTable<R> {
                         duration_ms,
                     };
                     scheduler.record_check(now.ms, record, connection, outcome, detail);
-                    self.has_work |= scheduler.is_ready_to_propose();
+                    self.work_at_ms = self.work_at_ms.min(scheduler.next_deadline_ms(record));
                 }
                 return out.replies.push((sender, Ok(scheduler.info(now, record))));
             }
@@ -185,8 +188,8 @@ impl<R> RoomTable<R> {
                 }
                 Queued::Poll(poll)
             }
-            RoomRequest::Close { message } => set_closed(true, Some(message.to_owned())),
-            RoomRequest::Reopen => set_closed(false, None),
+            RoomRequest::Close { message } => Queued::Close(message.into()),
+            RoomRequest::Reopen => Queued::Reopen,
         };
         self.enqueue(name, queued, backlog_max, sender, out);
     }
@@ -199,6 +202,10 @@ impl<R> RoomTable<R> {
             Rejection::Exists
         } else if self.creating.contains_key(name) {
             Rejection::Busy
+        } else if header.settings.draw.is_some() && !header.settings.is_scheduled {
+            Rejection::NoOpening
+        } else if header.settings.format() > self.usable_format {
+            Rejection::NeedsUpgrade
         } else if let Some(reservation) = Reservation::try_new(&self.quota, self.limits.numbers) {
             self.creating.insert(name.to_owned(), (sender, reservation));
             let (name, operation) = (name.to_owned(), RoomOperation::Create(header.into()));
@@ -252,11 +259,7 @@ impl<R> RoomTable<R> {
     /// When [`Self::advance`] should next run. The time may be in the past.
     #[inline]
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        (self.is_leader && !self.rooms.is_empty()).then_some(if self.has_work {
-            0
-        } else {
-            self.sweep_at_ms
-        })
+        (self.is_leader && !self.rooms.is_empty()).then_some(self.work_at_ms.min(self.sweep_at_ms))
     }
 
     /// Proposes the commands that are due. If the log has no space, no number is issued or called.
@@ -265,7 +268,7 @@ impl<R> RoomTable<R> {
         if is_sweep_due {
             self.sweep_at_ms = now.ms + SWEEP_INTERVAL_MS;
         }
-        self.has_work = false;
+        self.work_at_ms = u64::MAX;
         for Room {
             record,
             reservation,
@@ -276,11 +279,12 @@ impl<R> RoomTable<R> {
             if is_sweep_due {
                 scheduler.request_sweep();
             }
-            if scheduler.is_ready_to_propose() {
+            if scheduler.next_deadline_ms(record) <= now.ms {
                 self.backlog -= scheduler.backlog();
-                scheduler.propose(now, record, reservation, has_space, out);
+                scheduler.advance(now, record, reservation, self.usable_format, has_space, out);
                 self.backlog += scheduler.backlog();
             }
+            self.work_at_ms = self.work_at_ms.min(scheduler.next_deadline_ms(record));
         }
     }
 
@@ -313,7 +317,9 @@ impl<R> RoomTable<R> {
                 if let Some(scheduler) = &mut room.scheduler {
                     scheduler.committed(now, &mut room.record, command.clock_ms, update, out);
                     self.backlog += scheduler.backlog();
-                    self.has_work |= scheduler.is_ready_to_propose();
+                    self.work_at_ms = self
+                        .work_at_ms
+                        .min(scheduler.next_deadline_ms(&room.record));
                 } else {
                     room.record.update(command.clock_ms, update);
                     room.record.set_clock(now.ms, command.clock_ms);
@@ -403,16 +409,16 @@ impl<R> RoomTable<R> {
         match self
             .rooms
             .get_mut(name)
-            .and_then(|it| it.scheduler.as_mut())
+            .and_then(|room| Some((room.scheduler.as_mut()?, &room.record)))
         {
             None => out.replies.push((sender, self.not_served())),
             Some(_) if self.backlog >= backlog_max => {
                 out.replies.push((sender, Err(Rejection::Busy)))
             }
-            Some(scheduler) => {
+            Some((scheduler, record)) => {
                 self.backlog += request.weight();
                 scheduler.enqueue(sender, request);
-                self.has_work |= scheduler.is_ready_to_propose();
+                self.work_at_ms = self.work_at_ms.min(scheduler.next_deadline_ms(record));
             }
         }
     }

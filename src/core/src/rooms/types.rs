@@ -27,6 +27,12 @@ pub enum Rejection {
     Exists,
     /// The cluster has reached its limit on rooms, or on their memory.
     NoCapacity,
+    /// The command needs a format that not every member is known to read.
+    NeedsUpgrade,
+    /// The room has already had its draw.
+    AlreadyDrawn,
+    /// A draw was requested, but the opening is not in the future.
+    NoOpening,
 }
 
 /// The replies and commands that the shard must send for the table. `R` identifies the sender of a request.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use slab::Slab;
-use ticketing_protocol::extension::{ExtReply, Topology};
+use ticketing_protocol::extension::{ExtReply, TOPOLOGY_VERSION, Topology};
 use ticketing_protocol::reply::Reply;
 
 use super::connection::{Connection, Dialect, InFlight, State};
@@ -233,7 +233,7 @@ impl Connections {
 
     pub fn send_topology(&mut self, id: ConnectionId) {
         let connection = &mut self.slab[id.index as usize];
-        if connection.version >= 2 {
+        if connection.version >= TOPOLOGY_VERSION {
             self.topology.encode(&mut connection.output.bytes);
             if !std::mem::replace(&mut connection.dirty, true) {
                 self.dirty.push(id);

@@ -116,6 +116,8 @@ impl Shard {
     }
 
     pub(super) fn edit_room(&mut self, name: &str, edit: RoomEdit, reply: SyncSender<RoomResult>) {
+        self.rooms
+            .set_usable_format(self.setup.flags.usable_format());
         let (sender, out) = (Sender::Operator(reply), &mut self.room_outputs);
         match edit {
             RoomEdit::Create(header) => self.rooms.create(name, header, sender, out),
@@ -141,6 +143,8 @@ impl Shard {
             .next_deadline_ms()
             .is_some_and(|it| it <= self.now_ms())
         {
+            self.rooms
+                .set_usable_format(self.setup.flags.usable_format());
             let has_space = self.setup.flags.log_refusal().is_none();
             self.rooms
                 .advance(self.room_time(), has_space, &mut self.room_outputs);
@@ -257,6 +261,7 @@ impl Shard {
     ) {
         if let Some(open) = self.connections.get(connection) {
             withhold_secrets(&mut reply, &open.login);
+            reply.limit_to_version(open.version);
         }
         self.connections.end_request(connection, request_id);
         self.connections

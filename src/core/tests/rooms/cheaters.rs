@@ -1,7 +1,9 @@
 //! Scripts, shared addresses, and passes from before the opening.
 
-use ticketing_core::rooms::limits::{FLOOD_JOINS_PER_MIN, QUIET_JOINS_TRACKED};
-use ticketing_protocol::extension::RoomRefusal;
+use ticketing_core::rooms::Rejection;
+use ticketing_core::rooms::limits::{FLOOD_JOINS_PER_MIN, HELD_JOINS_MAX, QUIET_JOINS_TRACKED};
+use ticketing_protocol::extension::{DrawSeed, RoomRefusal};
+use ticketing_protocol::limits::ROOM_JOIN_HOLD_MS;
 
 use super::*;
 
@@ -24,14 +26,17 @@ fn take(cluster: &mut Cluster, addresses: impl IntoIterator<Item = IpAddr>) -> V
     addresses
         .into_iter()
         .for_each(|it| cluster.send(join_from(it)));
-    let numbers = cluster
-        .commit()
-        .into_iter()
-        .filter_map(|it| match it.unwrap() {
-            RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. } => Some(number),
-            RoomReply::Limited => None,
-            other => panic!("{other:?}"),
-        });
+    numbers(cluster.commit().into_iter().map(Result::unwrap))
+}
+
+fn numbers(replies: impl IntoIterator<Item = RoomReply>) -> Vec<u64> {
+    let numbers = replies.into_iter().filter_map(|reply| match reply {
+        RoomReply::Waiting { number, .. }
+        | RoomReply::Undrawn { number, .. }
+        | RoomReply::Called { number, .. } => Some(number),
+        RoomReply::Limited => None,
+        other => panic!("{other:?}"),
+    });
     numbers.collect()
 }
 
@@ -54,6 +59,8 @@ fn rush(cluster: &mut Cluster, script: Script, mut taken: Vec<u64>, step_ms: u64
         taken.extend(take(cluster, (0..20).map(script)));
         assert_eq!(take(cluster, fans.to_vec()).len(), fans.len());
         cluster.skip(step_ms);
+        // These are the script's held joins.
+        taken.extend(take(cluster, []));
     }
     [100, 1_000].map(|first| taken.iter().filter(|&&it| it <= first).count())
 }
@@ -62,8 +69,8 @@ fn rush(cluster: &mut Cluster, script: Script, mut taken: Vec<u64>, step_ms: u64
 #[test]
 fn scripts_get_their_share_of_the_first_numbers_and_no_fan_is_refused() {
     let cases: [(Script, _, _); 5] = [
-        (|_| ipv4(1_000), [5, 23], [7, 23]),
-        (|it| ipv6(0, 0, it), [5, 23], [7, 23]),
+        (|_| ipv4(1_000), [5, 23], [5, 23]),
+        (|it| ipv6(0, 0, it), [5, 23], [5, 23]),
         (|it| ipv6(0, it, 0), [23, 95], [23, 95]),
         (|it| ipv4(1_000 + u32::from(it % 5)), [25, 115], [25, 115]),
         (|it| ipv4(1_000 + u32::from(it)), [100, 460], [100, 460]),
@@ -85,14 +92,43 @@ fn scripts_get_their_share_of_the_first_numbers_and_no_fan_is_refused() {
     }
 }
 
-/// The guide states both of these limits.
+/// The guide quotes these figures.
 #[test]
-fn scripts_exceed_their_share_in_a_sudden_rush_and_with_over_100_addresses() {
+fn a_script_ahead_of_a_sudden_rush_gets_its_burst_and_the_rate_that_was_lost() {
     let script: Script = |_| ipv4(1_000);
-    let mut cluster = Cluster::new(Settings::new(600));
-    let taken = take(&mut cluster, (0..200).map(script));
-    assert_eq!(rush(&mut cluster, script, taken, 20)[0], 70);
+    for (lead_ms, expected) in [(300, 5), (2_000, 21)] {
+        let mut cluster = Cluster::new(Settings::new(600));
+        let mut taken = take(&mut cluster, (0..200).map(script));
+        taken.extend(numbers(cluster.run_timers(lead_ms)));
+        assert_eq!(rush(&mut cluster, script, taken, 20)[0], expected);
+    }
+}
 
+/// The guide quotes these figures.
+#[test]
+fn a_draw_gives_early_scripts_only_their_part_of_all_numbers() {
+    let cases: [(Script, _); 3] = [
+        (|_| ipv4(1_000), [1, 13]),
+        (|request| ipv4(1_000 + u32::from(request % 5)), [6, 68]),
+        (|request| ipv4(1_000 + u32::from(request)), [25, 258]),
+    ];
+    for (script, expected) in cases {
+        let mut cluster = Cluster::new(Settings::new(600));
+        cluster.change(draw::draw_at(1_800_000, DrawSeed([0; 32])));
+        let taken = take(&mut cluster, (0..200).map(|request| script(request % 20)));
+        rush(&mut cluster, script, taken, 0);
+        let issued = cluster.status().issued;
+        // The order is uniform, so the mean part of any places is the part of the numbers.
+        assert_eq!(
+            [100, 1_000].map(|places| places * (issued - 5_000) / issued),
+            expected
+        );
+    }
+}
+
+/// The guide states this limit.
+#[test]
+fn over_100_addresses_refill_their_own_buckets_before_an_opening() {
     let before_the_opening = |addresses: u32| {
         let mut cluster = Cluster::new(Settings::new(600));
         schedule(&mut cluster, 1_800_000);
@@ -150,7 +186,8 @@ fn a_network_that_had_a_large_burst_is_not_refused_once_the_room_is_quiet() {
     take(&mut cluster, [ipv4(1); 30]);
     cluster.run(15_000);
     cluster.set_paused(false);
-    assert_eq!(take(&mut cluster, [ipv4(1); 30]).len(), 30);
+    let at_once = take(&mut cluster, [ipv4(1); 30]).len();
+    assert_eq!((at_once, numbers(cluster.run_timers(3_000)).len()), (5, 25));
 }
 
 #[test]
@@ -169,18 +206,94 @@ fn a_request_that_cannot_wait_uses_only_spare_calls_and_none_of_the_share() {
 }
 
 #[test]
-fn a_quiet_room_refuses_only_a_flood() {
+fn a_quiet_room_lets_in_a_crowd_from_one_address_and_keeps_its_unused_rate() {
     let mut cluster = Cluster::new(Settings::new(600));
-    for _ in 0..200 {
-        assert_eq!(take(&mut cluster, [ipv4(1); 5]).len(), 5);
-        cluster.run(500);
-    }
-    // The room stays quiet for its 20 saved calls and the 50 of the next 5 s. Those use up the burst.
-    assert_eq!(take(&mut cluster, [ipv4(1); 200]).len(), 20 + 50);
+    assert_eq!(take(&mut cluster, [ipv4(1); 70]).len(), 5);
+    let replies = cluster.run_timers(ROOM_JOIN_HOLD_MS - 1);
+    assert!(
+        replies.len() == 65 && replies.iter().all(is_called),
+        "{replies:?}"
+    );
+    assert!(cluster.join(19).iter().flatten().all(is_called));
+}
 
+#[test]
+fn a_held_join_is_refused_when_its_hold_ends_and_holds_are_bounded() {
+    let mut cluster = Cluster::new(Settings::new(60));
+    (0..1_000).for_each(|_| cluster.send(JOIN));
+    assert_eq!(
+        cluster.commit().len(),
+        1_000 - 9,
+        "the rate could reach no more"
+    );
+    let spare = numbers(cluster.run_timers(ROOM_JOIN_HOLD_MS - 1)).len();
+    assert_eq!(cluster.run_timers(1), vec![RoomReply::Limited; 9 - spare]);
+
+    let mut cluster = Cluster::new(Settings::new(60_000));
+    (0..10_000).for_each(|_| cluster.send(JOIN));
+    assert!(cluster.commit().len() >= 10_000 - HELD_JOINS_MAX);
+}
+
+#[test]
+fn networks_take_turns_for_the_spare_calls() {
+    let mut cluster = Cluster::new(Settings::new(600));
+    take(&mut cluster, [ipv4(1); 200]);
+    take(&mut cluster, [ipv4(2); 25]);
+    cluster.run_timers(ROOM_JOIN_HOLD_MS);
+    let refused = cluster.status().refused.unwrap().networks;
+    assert_eq!(
+        Vec::from_iter(refused.iter().map(|entry| &*entry.network)),
+        ["0.0.0.1"]
+    );
+}
+
+#[test]
+fn every_held_join_gets_a_reply_when_the_room_or_its_leader_stops() {
+    type Stop = fn(&mut Cluster);
+    let cases: [(Stop, _); 4] = [
+        (
+            |cluster| cluster.send(RoomRequest::Close { message: "" }),
+            Ok(RoomReply::Closed),
+        ),
+        (
+            |cluster| cluster.leader.delete(ROOM, (), &mut cluster.out),
+            Ok(RoomReply::NotFound),
+        ),
+        (
+            |cluster| cluster.leader.step_down(&mut cluster.out),
+            Err(Rejection::NotLeader),
+        ),
+        (
+            |cluster| cluster.skip(ROOM_JOIN_HOLD_MS),
+            Ok(RoomReply::Limited),
+        ),
+    ];
+    for (stop, expected) in cases {
+        let mut cluster = Cluster::new(Settings::new(600));
+        take(&mut cluster, [ipv4(1); 15]);
+        stop(&mut cluster);
+        assert_eq!(
+            cluster
+                .commit()
+                .iter()
+                .filter(|reply| **reply == expected)
+                .count(),
+            10,
+            "{expected:?}"
+        );
+    }
+}
+
+#[test]
+fn a_quiet_room_refuses_a_flood() {
     let mut cluster = Cluster::new(Settings::new(600_000));
-    let flood = vec![ipv4(1); FLOOD_JOINS_PER_MIN as usize + 1];
-    assert_eq!(take(&mut cluster, flood).len() as u64, FLOOD_JOINS_PER_MIN);
+    let mut taken = 0;
+    for _ in 0..40 {
+        taken += take(&mut cluster, vec![ipv4(1); 1_000]).len() as u64;
+        taken += numbers(cluster.run_timers(100)).len() as u64;
+    }
+    let allowed = FLOOD_JOINS_PER_MIN + FLOOD_JOINS_PER_MIN * 4 / 60;
+    assert!((allowed - 100..=allowed).contains(&taken), "{taken}");
 }
 
 #[test]
@@ -188,7 +301,7 @@ fn a_script_cannot_hoard_absent_numbers_while_the_room_is_quiet() {
     let mut cluster = Cluster::new(Settings::new(60));
     for _round in 0..5 {
         take(&mut cluster, [ipv4(1); 50]);
-        cluster.run(15_000);
+        cluster.run_timers(15_000);
         for second in 0..1_000 {
             assert_eq!(take(&mut cluster, [ipv4(1 + second % 2)]).len(), 1);
             cluster.run(1_000);
@@ -204,12 +317,17 @@ fn a_script_cannot_hoard_absent_numbers_while_the_room_is_quiet() {
 
 #[test]
 fn a_lone_network_leaves_no_rate_unused() {
-    let mut cluster = Cluster::new(Settings::new(600));
-    for _ in 0..20 {
-        take(&mut cluster, [ipv4(1); 200]);
-        cluster.run(6_000);
+    for rate_per_min in [60, 600, 6_000] {
+        let mut cluster = Cluster::new(Settings::new(rate_per_min));
+        for _ in 0..60 {
+            take(&mut cluster, [ipv4(1); 200]);
+            cluster.run_timers(1_000);
+        }
+        assert!(
+            cluster.status().called >= rate_per_min.into(),
+            "{rate_per_min}"
+        );
     }
-    assert!(cluster.status().called >= 1_200);
 }
 
 #[test]

@@ -16,7 +16,16 @@ fn commands_have_one_encoding_and_damage_never_panics() {
         ..health::checked(paused(600))
     };
     let list = |first| Ranges::new(vec![first..first + 2, 70..71]).unwrap();
+    let with_draw = settings.with(
+        &draw::draw_at(9, ticketing_protocol::extension::DrawSeed([9; 32])),
+        0,
+        4,
+    );
+    let mut drawn = with_draw.clone();
+    drawn.draw.as_mut().unwrap().count = Some(3);
     for operation in [
+        RoomOperation::Create(header(with_draw).into()),
+        RoomOperation::Create(header(drawn).into()),
         RoomOperation::Create(header(settings.clone()).into()),
         RoomOperation::Update(Box::new(Update {
             settings: Some(settings),

@@ -8,7 +8,7 @@ use ticketing_protocol::extension::HealthFailure::{
 use super::*;
 
 pub fn checked(settings: Settings) -> Settings {
-    settings.with(&url("http://shop/"), 0)
+    settings.with(&url("http://shop/"), 0, 0)
 }
 
 fn url(url: &str) -> Change {
@@ -71,7 +71,7 @@ fn two_failures_in_a_row_suspend_until_one_success_and_store_up_no_calls() {
 #[test]
 fn one_gateway_can_neither_suspend_the_room_nor_keep_it_open_after_its_death() {
     let (mut cluster, blind) = (busy(60), Some(Unreachable));
-    for other in [None, None, None, Some(Timeout), None] {
+    for other in [None; 10].into_iter().chain([Some(Timeout), None]) {
         assert_eq!(cluster.check(1, &[blind, other]), "open");
     }
     let health = cluster.status().health.unwrap();
@@ -79,18 +79,46 @@ fn one_gateway_can_neither_suspend_the_room_nor_keep_it_open_after_its_death() {
     cluster.check(2, &[blind, Some(TextMissing)]);
     assert_eq!(cluster.info().suspension, Some(TextMissing));
     assert_eq!(cluster.check(1, &[blind, None]), "open");
-    assert_eq!(cluster.check(2, &[blind]), "suspended");
+    assert_eq!(cluster.check(3, &[blind]), "suspended");
 
     cluster.check(1, &[None; 2 * GATEWAYS_TRACKED]);
     assert_eq!(cluster.activity().gateways, GATEWAYS_TRACKED);
 }
 
 #[test]
-fn a_gateway_that_never_reports_only_delays_a_suspension() {
+fn a_gateway_that_never_reports_does_not_delay_a_suspension() {
     let mut cluster = busy(60);
-    for state in ["open", "open", "open", "suspended"] {
+    for state in ["open", "suspended"] {
         cluster.connection = 2;
         assert_eq!(cluster.check(1, &[Some(Error)]), state);
+    }
+}
+
+#[test]
+fn several_blind_gateways_are_ignored_after_ten_failures_each() {
+    let (mut cluster, blind) = (busy(60), Some(Unreachable));
+    assert_eq!(cluster.check(10, &[None, blind, blind]), "suspended");
+    assert_eq!(cluster.check(1, &[None, blind, blind]), "open");
+    assert_eq!(cluster.check(2, &[blind, blind, blind]), "suspended");
+}
+
+/// The guide quotes this figure.
+#[test]
+fn more_gateways_do_not_weaken_the_check() {
+    for gateways in [1, 2, 4, 8] {
+        let (mut cluster, mut rng) = (busy(1), fastrand::Rng::with_seed(gateways));
+        let check_id = cluster.info().health_check_id;
+        let suspended = (0..4_000).filter(|turn| {
+            cluster.connection = 1 + turn % gateways;
+            cluster.skip(2_000 / gateways);
+            cluster.call(result(check_id, (rng.u8(..10) < 7).then_some(Error)));
+            cluster.status().state == "suspended"
+        });
+        let percent = suspended.count() / 40;
+        assert!(
+            (45..=52).contains(&percent),
+            "{gateways} gateways: {percent}%"
+        );
     }
 }
 

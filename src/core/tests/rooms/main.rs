@@ -1,13 +1,16 @@
 //! Tests the room table in virtual time, with the real timeouts.
 
 mod cheaters;
+mod closing;
 mod crowds;
+mod draw;
 mod encoding;
 mod health;
 mod invitations;
 mod limits;
 mod model;
 mod rules;
+mod shuffle;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -18,6 +21,7 @@ use ticketing_core::rooms::{
 };
 use ticketing_protocol::extension::{RoomInfo, RoomReply, RoomRequest, SigningKey};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
+use ticketing_raftlog::CommandFormat;
 
 const ROOM: &str = "shop/tour";
 const ROOM_ID: u64 = 7;
@@ -33,6 +37,8 @@ struct Cluster {
     connection: u64,
     log_has_space: bool,
     entries: usize,
+    /// The newest format of any command in the log.
+    format: CommandFormat,
     addresses_used: u32,
 }
 
@@ -51,8 +57,10 @@ impl Cluster {
             connection: 1,
             log_has_space: true,
             entries: 0,
+            format: CommandFormat::V1,
             addresses_used: 0,
         };
+        cluster.leader.set_usable_format(CommandFormat::NEWEST);
         cluster.leader.lead(0);
         cluster.create(ROOM, settings).unwrap();
         cluster
@@ -61,11 +69,7 @@ impl Cluster {
     /// Commits until the leader has nothing more to propose, and returns its replies.
     fn commit(&mut self) -> Vec<RoomResult> {
         loop {
-            if self
-                .leader
-                .next_deadline_ms()
-                .is_some_and(|it| it <= self.now.ms)
-            {
+            while self.out.commands.is_empty() && self.is_due() {
                 self.leader
                     .advance(self.now, self.log_has_space, &mut self.out);
             }
@@ -77,8 +81,15 @@ impl Cluster {
                 self.leader.apply(self.now, &command, &mut self.out);
                 self.follower.apply(self.now, &command, &mut self.out);
                 self.entries += 1;
+                self.format = self.format.max(command.format());
             }
         }
+    }
+
+    fn is_due(&self) -> bool {
+        self.leader
+            .next_deadline_ms()
+            .is_some_and(|at_ms| at_ms <= self.now.ms)
     }
 
     fn only_reply(&mut self) -> RoomResult {
@@ -126,8 +137,12 @@ impl Cluster {
     }
 
     fn change(&mut self, change: Change) {
+        self.try_change(change).unwrap();
+    }
+
+    fn try_change(&mut self, change: Change) -> RoomResult {
         self.leader.change(ROOM, change, (), &mut self.out);
-        self.only_reply().unwrap();
+        self.only_reply()
     }
 
     fn set_paused(&mut self, is_paused: bool) {
@@ -150,10 +165,25 @@ impl Cluster {
         }
     }
 
+    /// Like [`Self::run`], but runs the leader's timers on time. Returns the replies other than the heartbeats'.
+    fn run_timers(&mut self, ms: u64) -> Vec<RoomReply> {
+        let mut replies = Vec::new();
+        for _ in 0..ms {
+            self.skip(1);
+            if self.now.ms.is_multiple_of(ROOM_HEARTBEAT_MS) {
+                self.send(RoomRequest::Heartbeat);
+            }
+            replies.extend(self.commit().into_iter().map(Result::unwrap));
+        }
+        replies.retain(|reply| !matches!(reply, RoomReply::Info(_)));
+        replies
+    }
+
     fn fail_over(&mut self) {
         assert_eq!(self.leader.state_sum(), self.follower.state_sum());
         self.leader.step_down(&mut self.out);
         std::mem::swap(&mut self.leader, &mut self.follower);
+        self.leader.set_usable_format(CommandFormat::NEWEST);
         self.leader.lead(self.now.ms);
     }
 

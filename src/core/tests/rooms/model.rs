@@ -103,7 +103,7 @@ impl Model {
 
     /// Returns the last visitor's reply.
     fn join(&mut self, visitors: usize, is_script: bool) -> RoomReply {
-        if self.settings.is_closed {
+        if self.settings.closed_by.is_some() {
             return RoomReply::Closed;
         }
         let visitor = Visitor::Waiting {
@@ -123,6 +123,15 @@ impl Model {
     fn is_quiet(&self, ahead: usize) -> bool {
         let lacking = ((ahead as u64 + 1) * 60_000).saturating_sub(self.credit);
         self.settings.allows_calls() && lacking / u64::from(self.settings.rate_per_min) < 5_000
+    }
+
+    /// Whether the leader may hold the script's next join. The tests in `cheaters` cover that.
+    fn may_hold_script(&self) -> bool {
+        let recent = self
+            .quiet_joins
+            .iter()
+            .filter(|(at_ms, is_script)| *is_script && self.now_ms - at_ms < 10_000);
+        recent.count() >= 5 && self.is_quiet(self.present_before(self.visitors.len()))
     }
 
     fn takes_number(&mut self, ahead: usize, is_script: bool) -> bool {
@@ -225,7 +234,7 @@ fn compare_sales(seeds: std::ops::Range<u64>) {
                         cluster.join(visitors).pop().unwrap().unwrap(),
                         model.join(visitors, false),
                     )
-                } else if rng.u8(..4) == 0 {
+                } else if rng.u8(..4) == 0 && !model.may_hold_script() {
                     (cluster.call(join_from(SCRIPT)), model.join(1, true))
                 } else {
                     let at = rng.usize(..=model.visitors.len());
@@ -275,7 +284,7 @@ fn disturb(rng: &mut fastrand::Rng, cluster: &mut Cluster, model: &mut Model) {
                 ..Change::default()
             };
             model.elapse(0);
-            model.settings = model.settings.with(&change, model.now_ms);
+            model.settings = model.settings.with(&change, model.now_ms, 0);
             model.open_if_due();
             cluster.change(change);
         }

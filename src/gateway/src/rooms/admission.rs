@@ -14,7 +14,7 @@ use ticketing_protocol::extension::{RoomReply, RoomRequest, RoomState};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::cookie::Scope;
+use super::cookie::{self, Scope};
 use super::delays::{Delays, Limit};
 use super::directory::{Directory, Entry};
 use super::limits::{DECISION_TIMEOUT, POLL_MIN_MS, waiting_max};
@@ -24,7 +24,7 @@ use super::passes::PassLimiter;
 use super::polls::RecentPolls;
 use super::request::Visit;
 use super::room::Room;
-use super::visitor::{Bearer, Pass, Place, Visitor};
+use super::visitor::{Bearer, InvalidInvitation, Pass, Place, Visitor};
 use crate::{Capacity, Phase};
 
 pub(super) struct Admission {
@@ -46,9 +46,11 @@ pub(super) enum Decision {
         /// Whether this request has collected the pass, instead of bringing one.
         is_first: bool,
     },
-    /// Redirects an invitation's link to the same page without its token. Only a valid token gets a cookie.
+    /// Redirects an invitation's link to the same page without its token. The cookie is a pass if the token is
+    /// valid, and otherwise tells the waiting page why it is not.
     Redirect {
         location: String,
+        is_valid: bool,
         set_cookie: Option<String>,
     },
     Wait {
@@ -75,8 +77,16 @@ struct Context<'a> {
 
 /// The result of a poll or a join.
 enum Standing {
-    Joined(Place),
+    Joined {
+        place: Place,
+        is_undrawn: bool,
+    },
     Waiting(Place),
+    /// The number gets its place in the draw. `others` are the other present numbers.
+    Undrawn {
+        place: Place,
+        others: u32,
+    },
     Called {
         pass: Pass,
         delay_ms: u32,
@@ -171,16 +181,21 @@ impl Admission {
 
     fn redeem(&self, context: &Context<'_>, token: &str, location: String) -> Decision {
         let unix_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let set_cookie = context
-            .room
-            .redeem(token, unix_s)
+        let pass = context.room.redeem(token, unix_s).and_then(|pass| {
             // If too many people use this link, its pass is over the limit and would not work. Keep the
             // visitor's old cookie then, which may hold a place in the queue.
-            .filter(|&pass| self.try_use_pass(context, pass))
-            .and_then(|pass| context.set_pass(pass));
+            match self.try_use_pass(context, pass) {
+                true => Ok(pass),
+                false => Err(InvalidInvitation::Overused),
+            }
+        });
         Decision::Redirect {
             location,
-            set_cookie,
+            is_valid: pass.is_ok(),
+            set_cookie: match pass {
+                Ok(pass) => context.set_pass(pass),
+                Err(reason) => Some(cookie::invitation_notice(reason, context.scope)),
+            },
         }
     }
 
@@ -194,7 +209,7 @@ impl Admission {
     ) -> Option<Decision> {
         let room = context.room;
         let expired = cookies.last().map(|it| it.expiry_reason());
-        let (notice, place) = match self.standing(context, cookies, has_limited_pass).await {
+        let (mut notice, place) = match self.standing(context, cookies, has_limited_pass).await {
             Some(Standing::Called { pass, delay_ms }) if self.delay(room, pass, delay_ms).await => {
                 let is_void = delay_ms > 0 && self.was_voided(context, pass);
                 return (!is_void).then(|| Decision::Enter {
@@ -203,13 +218,19 @@ impl Admission {
                     is_first: true,
                 });
             }
-            Some(Standing::Joined(place)) => {
+            Some(Standing::Joined { place, is_undrawn }) => {
                 let place = Place { expired, ..place };
-                let mut notice = Notice::queued(room, place);
+                let mut notice = match is_undrawn {
+                    true => Notice::undrawn(room, place, 0),
+                    false => Notice::queued(room, place),
+                };
                 notice.retry_after_ms = *POLL_MIN_MS;
                 (notice, Some(place))
             }
             Some(Standing::Waiting(place)) => (Notice::queued(room, place), Some(place)),
+            Some(Standing::Undrawn { place, others }) => {
+                (Notice::undrawn(room, place, others), Some(place))
+            }
             Some(Standing::Refused(state)) => {
                 let mut notice = Notice::new(state, Some(room));
                 notice.expired = expired.filter(|_| state != State::PassLimited);
@@ -221,6 +242,8 @@ impl Admission {
                 (Notice::unavailable(room, cookies.first().copied()), None)
             }
         };
+        notice.invitation =
+            cookie::read_invitation_notice(context.visit.cookies()).map(InvalidInvitation::name);
         let set_cookie = place.and_then(|it| context.set_cookie(Visitor::Waiting(it)));
         Some(Decision::Wait { notice, set_cookie })
     }
@@ -406,7 +429,18 @@ impl Standing {
         match *reply {
             RoomReply::Waiting { number, ahead } => match polled {
                 Some(place) => Self::Waiting(place.moved_to(ahead)),
-                None => Self::Joined(joined(number, ahead)),
+                None => Self::Joined {
+                    place: joined(number, ahead),
+                    is_undrawn: false,
+                },
+            },
+            // The cookie gets no position, or the progress bar would start from one that the visitor never had.
+            RoomReply::Undrawn { number, others } => match polled {
+                Some(place) => Self::Undrawn { place, others },
+                None => Self::Joined {
+                    place: joined(number, 0),
+                    is_undrawn: true,
+                },
             },
             RoomReply::Called {
                 number,

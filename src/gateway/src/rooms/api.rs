@@ -43,8 +43,8 @@ pub(crate) struct RoomStatus {
 
 /// Close a waiting room
 ///
-/// The room shows the message, and neither issues nor calls numbers. Running sessions continue. It is safe
-/// to repeat, and takes at most 5 s.
+/// The room shows the message, and neither issues nor calls numbers. Running sessions continue. A room that
+/// an operator has closed keeps its message. It is safe to repeat, and takes at most 5 s.
 #[utoipa::path(post, path = "/v1/rooms/close", tag = "rooms", request_body = CloseRequest, responses(
     (status = 200, description = "The room is closed", body = RoomStatus),
     (status = 422, body = Problem, content_type = "application/problem+json",
@@ -64,10 +64,10 @@ pub(crate) async fn close_room(
 
 /// Reopen a waiting room
 ///
-/// Undoes a close, but not an operator's pause. Visitors keep their order. It is safe to repeat, and takes
-/// at most 5 s.
+/// Undoes the shop's close, but not an operator's close or pause. Visitors keep their order. It is safe to
+/// repeat, and takes at most 5 s.
 #[utoipa::path(post, path = "/v1/rooms/reopen", tag = "rooms", request_body = ReopenRequest, responses(
-    (status = 200, description = "The room is not closed", body = RoomStatus),
+    (status = 200, description = "The shop's close is undone; see `state`", body = RoomStatus),
     (status = "4XX", body = Problem, content_type = "application/problem+json",
         description = "As for /v1/rooms/close"),
 ))]

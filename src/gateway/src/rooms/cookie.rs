@@ -31,13 +31,15 @@ use sha2::Sha256;
 use ticketing_core::rooms::{Invitation, Network};
 use ticketing_protocol::extension::SigningKey;
 
-use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX};
-use super::visitor::{Bearer, Expired, Pass, Place, Visitor};
+use super::limits::{COOKIE_LIFETIME_DAYS, COOKIES_VERIFIED_MAX, INVITATION_NOTICE_MINUTES};
+use super::visitor::{Bearer, Expired, InvalidInvitation, Pass, Place, Visitor};
 
 /// A room's cookie is named `ticketing-ROOM`.
 const PREFIX: &str = "ticketing-";
 /// The name of the [`probe`] cookie. It is the name of no room's cookie, and unlikely to be one of the shop's.
 const PROBE: &str = "ticketing_room_probe";
+/// The name of the cookie that takes the reason for refusing a link across the redirect, to the waiting page.
+const INVITATION_NOTICE: &str = "ticketing_room_invitation";
 /// A browser accepts a name with this prefix only from the host itself, over HTTPS (RFC 6265bis, 4.1.3.2).
 const HOST_PREFIX: &str = "__Host-";
 /// The first byte of a value.
@@ -243,6 +245,25 @@ pub(super) fn probe(scope: Scope<'_>) -> String {
     set_cookie(PROBE, "1", scope)
 }
 
+/// The `Set-Cookie` value for a refused link. It only selects a text on the waiting page, so it has no signature.
+pub(super) fn invitation_notice(reason: InvalidInvitation, scope: Scope<'_>) -> String {
+    let lifetime = time::Duration::minutes(INVITATION_NOTICE_MINUTES);
+    set_cookie_for(lifetime, INVITATION_NOTICE, reason.name(), scope)
+}
+
+/// The reason in an [`invitation_notice`] among the `Cookie` headers.
+pub(super) fn read_invitation_notice<'a>(
+    headers: impl IntoIterator<Item = &'a [u8]>,
+) -> Option<InvalidInvitation> {
+    let name = pairs(headers).find_map(|(_, pair)| {
+        pair.strip_prefix(INVITATION_NOTICE.as_bytes())?
+            .strip_prefix(b"=")
+    })?;
+    InvalidInvitation::ALL
+        .into_iter()
+        .find(|reason| reason.name().as_bytes() == name)
+}
+
 /// Whether the `Cookie` headers have the room's cookie or the [`probe`]. No signature is verified.
 pub(super) fn has_own<'a>(room: &str, headers: impl IntoIterator<Item = &'a [u8]>) -> bool {
     let name = name(room);
@@ -284,12 +305,21 @@ fn pairs<'a>(
 }
 
 fn set_cookie(name: &str, value: &str, scope: Scope<'_>) -> String {
+    set_cookie_for(
+        time::Duration::days(COOKIE_LIFETIME_DAYS),
+        name,
+        value,
+        scope,
+    )
+}
+
+fn set_cookie_for(lifetime: time::Duration, name: &str, value: &str, scope: Scope<'_>) -> String {
     let cookie = Cookie::build((name, value))
         .http_only(true)
         .same_site(SameSite::Lax)
         .secure(scope.is_https)
         .path("/")
-        .max_age(time::Duration::days(COOKIE_LIFETIME_DAYS));
+        .max_age(lifetime);
     match scope.domain {
         Some(domain) => cookie.domain(domain).to_string(),
         None => cookie.to_string(),

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use ticketing_client::limits::ROOM_CALLS_MAX;
 use ticketing_console::overrides::overridable;
-use ticketing_core::rooms::limits::{HEALTH_INTERVAL_MS, RoomLimits};
+use ticketing_core::rooms::limits::{HEALTH_INTERVAL_MS, RoomLimits, SWEEP_INTERVAL_MS};
+use ticketing_protocol::limits::ROOM_JOIN_HOLD_MS;
 
 use crate::limits::CONNECTIONS_MAX;
 
@@ -27,6 +28,12 @@ pub static POLL_MAX_MS: LazyLock<u64> = LazyLock::new(|| overridable("room_poll_
 /// A new number's position is reliable after this long. By then, the numbers ahead of it that never polled have
 /// become absent. The extra 3 s allow for rounding.
 pub const SETTLED_AGE_S: u32 = (RoomLimits::DEFAULT.first_presence_ms / 1_000) as u32 + 3;
+/// The first polls after a draw are spread out to this many a second, within [`POLL_MIN_MS`] and [`POLL_MAX_MS`].
+pub const DRAWN_POLLS_PER_S: u64 = 5_000;
+/// A leader commits an opening about this long after its time, at the latest.
+pub const OPENING_LAG_MS: u64 = SWEEP_INTERVAL_MS + 50;
+/// For this long after a link was refused, the waiting page says why.
+pub const INVITATION_NOTICE_MINUTES: i64 = 10;
 /// The cookie's `Max-Age`, which each poll renews. It exceeds a day of absence followed by the longest session.
 pub const COOKIE_LIFETIME_DAYS: i64 = 7;
 
@@ -85,5 +92,6 @@ pub const fn waiting_max(connections_max: usize) -> usize {
     connections_max * 2 / 5
 }
 
+const _: () = assert!(ROOM_JOIN_HOLD_MS < DECISION_TIMEOUT.as_millis() as u64);
 // The client limits its pending requests. Visitors must not reach that limit, or heartbeats could not be sent.
 const _: () = assert!(2 * waiting_max(CONNECTIONS_MAX) < ROOM_CALLS_MAX);

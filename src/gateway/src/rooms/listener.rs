@@ -292,11 +292,12 @@ impl Listener {
             }
             Decision::Redirect {
                 location,
+                is_valid,
                 set_cookie,
             } => {
-                match set_cookie {
-                    Some(_) => self.metrics.invited.inc(),
-                    None => self.metrics.invalid_invitations.inc(),
+                match is_valid {
+                    true => self.metrics.invited.inc(),
+                    false => self.metrics.invalid_invitations.inc(),
                 };
                 let mut response =
                     refusal(StatusCode::SEE_OTHER, "invitation", TEXT, String::new());

@@ -12,6 +12,7 @@ pub(crate) mod api;
 pub mod cookie;
 mod delays;
 mod directory;
+mod examples;
 pub mod fetch;
 mod forwarded;
 mod health;

@@ -1,9 +1,10 @@
 //! The information for a visitor who may not enter yet. It is sent as JSON, or rendered into the waiting page.
 
 use serde::{Serialize, Serializer};
+use ticketing_core::rooms::DrawStatus;
 use ticketing_protocol::extension::{HealthFailure, RoomState};
 
-use super::limits::{POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
+use super::limits::{DRAWN_POLLS_PER_S, OPENING_LAG_MS, POLL_MAX_MS, POLL_MIN_MS, SETTLED_AGE_S};
 use super::room::Room;
 use super::visitor::{Expired, Place, Visitor};
 
@@ -35,6 +36,9 @@ pub(super) struct Notice {
     pub reason: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired: Option<Expired>,
+    /// Why the link that the visitor has just opened gave no pass.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub invitation: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub number: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -45,6 +49,8 @@ pub(super) struct Notice {
     pub estimated_wait_s: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opens_in_s: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub draw: Option<Box<DrawStatus>>,
     pub retry_after_ms: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub title: String,
@@ -98,11 +104,13 @@ impl Notice {
             state,
             reason: None,
             expired: None,
+            invitation: None,
             number: None,
             position: None,
             progress_percent: None,
             estimated_wait_s: None,
             opens_in_s: None,
+            draw: room.and_then(draw_of),
             retry_after_ms: poll_interval_ms(match state {
                 State::Closed => *POLL_MAX_MS,
                 State::Joining => *POLL_MIN_MS,
@@ -140,6 +148,7 @@ impl Notice {
             state,
             reason: reason.map(HealthFailure::name),
             expired: place.expired,
+            invitation: None,
             number: Some(place.number),
             position: Some(place.position),
             progress_percent: Some(
@@ -149,6 +158,7 @@ impl Notice {
             ),
             estimated_wait_s: has_estimate.then(|| wait_ms.div_ceil(1_000)),
             opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
+            draw: draw_of(room),
             // Ignore suspensions when timing the next poll, because the shop may recover at any moment.
             retry_after_ms: next_poll_ms(
                 opens_in_ms + queue_ms,
@@ -159,10 +169,42 @@ impl Notice {
         }
     }
 
+    /// The notice for a number that has no place until the draw. `others` are the other present numbers.
+    pub fn undrawn(room: &Room, place: Place, others: u32) -> Self {
+        let opens_in_ms = room.opens_in_ms();
+        let state = match room.info.state {
+            RoomState::Open => State::Scheduled,
+            RoomState::Paused => State::Paused,
+            RoomState::Closed => State::Closed,
+        };
+        Self {
+            expired: place.expired,
+            number: Some(place.number),
+            opens_in_s: (state == State::Scheduled).then(|| opens_in_ms.div_ceil(1_000)),
+            retry_after_ms: next_undrawn_poll_ms(opens_in_ms, others),
+            ..Self::new(state, Some(room))
+        }
+    }
+
+    /// Whether the visitor has a number, but has not been told its place in the draw.
+    pub fn lacks_position(&self) -> bool {
+        self.number.is_some() && self.position.is_none()
+    }
+
     /// The notice during an outage or an overload. A waiting visitor sees the last known position. The next
     /// poll comes soon, so that it can reach a working gateway before the number becomes absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
+        let is_in_draw = |place: Place| {
+            room.info
+                .draw
+                .is_some_and(|draw| draw.includes(place.number))
+        };
         match visitor {
+            // This visitor has not learned its place yet.
+            Some(Visitor::Waiting(place)) if place.position_max == 0 && is_in_draw(place) => Self {
+                number: Some(place.number),
+                ..Self::new(State::Unavailable, Some(room))
+            },
             Some(Visitor::Waiting(place)) => Self {
                 state: State::Unavailable,
                 reason: None,
@@ -176,6 +218,10 @@ impl Notice {
     }
 }
 
+fn draw_of(room: &Room) -> Option<Box<DrawStatus>> {
+    Some(Box::new(room.info.draw?.into()))
+}
+
 /// The time until the next poll, which is about a quarter of the expected wait.
 ///
 /// A new number also polls at [`SETTLED_AGE_S`]. Until then its position includes clients that joined and left
@@ -186,6 +232,19 @@ fn next_poll_ms(wait_ms: u64, age_s: u32) -> u64 {
         left_ms if left_ms >= *POLL_MIN_MS => interval_ms.min(left_ms),
         _ => interval_ms,
     }
+}
+
+/// The time until the next poll before a draw. Any number may be drawn first, so every visitor polls as soon after
+/// the opening as the size of the crowd allows. Otherwise scripts, which poll faster, would enter before the fans
+/// that were drawn ahead of them.
+fn next_undrawn_poll_ms(opens_in_ms: u64, others: u32) -> u64 {
+    let spread_ms = (u64::from(others) * 1_000 / DRAWN_POLLS_PER_S)
+        .max(*POLL_MIN_MS)
+        .min(*POLL_MAX_MS);
+    let after_opening_ms = opens_in_ms + OPENING_LAG_MS + fastrand::u64(..=spread_ms);
+    after_opening_ms
+        .min(poll_interval_ms(*POLL_MAX_MS))
+        .max(*POLL_MIN_MS)
 }
 
 /// Varies the time by up to 20% either way, so that a crowd does not poll in step. It clamps before varying
@@ -228,6 +287,24 @@ mod tests {
     fn a_new_number_polls_once_the_one_shot_clients_ahead_are_absent() {
         assert_eq!(next_poll_ms(500_000, 2), 11_000);
         assert!(next_poll_ms(500_000, 13) >= 24_000 && next_poll_ms(0, 2) <= 2_400);
+    }
+
+    #[test]
+    fn every_visitor_polls_soon_after_a_draw_and_a_large_crowd_is_spread_out() {
+        for (others, spread_ms) in [(5_000, 2_000), (50_000, 10_000), (1_000_000, 30_000)] {
+            let lateness_ms = (0..1_000).map(|visitor| {
+                let mut opens_in_ms: i64 = 100_000 + 37 * visitor;
+                while opens_in_ms > 0 {
+                    opens_in_ms -= next_undrawn_poll_ms(opens_in_ms as u64, others) as i64;
+                }
+                -opens_in_ms as u64
+            });
+            let latest_ms = lateness_ms.max().unwrap();
+            assert!(
+                (spread_ms / 2..=spread_ms + OPENING_LAG_MS).contains(&latest_ms),
+                "{others}: {latest_ms}"
+            );
+        }
     }
 
     #[test]

@@ -6,29 +6,30 @@ use std::sync::LazyLock;
 
 use minijinja::{Environment, HtmlEscape, UndefinedBehavior, Value, context};
 use ticketing_core::rooms::Invitation;
-use ticketing_protocol::extension::HealthFailure;
-use ticketing_protocol::limits::{KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_TITLE_MAX_BYTES};
+use ticketing_protocol::limits::KEY_MAX_BYTES;
 use ticketing_security::files;
 
+use super::examples::{examples, examples_without_position};
 use super::limits::{PAGE_BYTES_MAX, REFRESH_URL_BYTES_MAX};
 use super::notice::{Notice, State};
 use super::request::{is_language, last_segment};
-use super::visitor::Expired;
 
 /// The template's name. Its `.html` extension makes minijinja escape the variables.
 const NAME: &str = "page.html";
-const VARIABLES: [&str; 13] = [
+const VARIABLES: [&str; 15] = [
     "polling",
     "room",
     "language",
     "state",
     "reason",
     "expired",
+    "invitation",
     "number",
     "position",
     "progress_percent",
     "estimated_wait_s",
     "opens_in_s",
+    "draw",
     "title",
     "message",
 ];
@@ -52,7 +53,13 @@ pub(super) struct PageRequest<'a> {
     pub language: &'a str,
 }
 
-struct Template(Environment<'static>);
+struct Template {
+    environment: Environment<'static>,
+    /// Whether it uses `draw`. Any other template may assume that a number comes with a position.
+    knows_draws: bool,
+    /// Whether it makes sense to a visitor whose place is not drawn yet.
+    can_omit_position: bool,
+}
 
 impl WaitingPage {
     /// # Errors
@@ -82,7 +89,14 @@ impl WaitingPage {
 
     pub(super) fn render(&self, request: PageRequest<'_>, notice: &Notice) -> String {
         if let Some((path, template)) = &self.0 {
-            match template.render(request, notice) {
+            let page = match notice.lacks_position() && !template.can_omit_position {
+                true => Err(
+                    "it shows a position, which does not exist before the draw; use `draw` in it"
+                        .to_owned(),
+                ),
+                false => template.render(request, notice),
+            };
+            match page {
                 Ok(page) => return page,
                 Err(error) => tracing::error!(
                     "showing the built-in page; template {}: {error}",
@@ -102,14 +116,20 @@ impl Template {
         environment
             .add_template_owned(NAME, source)
             .map_err(describe)?;
-        Ok(Self(environment))
+        let template = environment.get_template(NAME).map_err(describe)?;
+        Ok(Self {
+            knows_draws: template.undeclared_variables(false).contains("draw"),
+            can_omit_position: true,
+            environment,
+        })
     }
 
     /// Finds mistakes before a visitor does, by rendering every state with the longest values.
-    fn checked(self) -> Result<Self, String> {
-        let is_known =
-            |name: &str| VARIABLES.contains(&name) || self.0.globals().any(|it| it.0 == name);
-        let template = self.0.get_template(NAME).map_err(describe)?;
+    fn checked(mut self) -> Result<Self, String> {
+        let is_known = |name: &str| {
+            VARIABLES.contains(&name) || self.environment.globals().any(|it| it.0 == name)
+        };
+        let template = self.environment.get_template(NAME).map_err(describe)?;
         let used = template.undeclared_variables(false);
         if let Some(name) = used.iter().find(|it| !is_known(it)) {
             return Err(format!(
@@ -124,13 +144,17 @@ impl Template {
             .source()
             .split(['"', '\''])
             .filter(|it| is_language(it));
+        let mut can_omit_position = true;
         for language in BTreeSet::from_iter(literals.chain([""])) {
             let request = PageRequest {
                 room: &room,
                 uri: Some(&uri),
                 language,
             };
-            for notice in examples() {
+            can_omit_position &= self.knows_draws
+                || examples_without_position().all(|notice| self.omits_position(request, &notice));
+            for notice in examples().chain(examples_without_position().filter(|_| self.knows_draws))
+            {
                 self.render(request, &notice)
                     .and_then(|page| check_markup(&page))
                     .map_err(|error| {
@@ -141,7 +165,28 @@ impl Template {
                     })?;
             }
         }
+        self.can_omit_position = can_omit_position;
         Ok(self)
+    }
+
+    /// Whether a notice without a position renders, and prints no `none` where the position would be.
+    fn omits_position(&self, request: PageRequest<'_>, notice: &Notice) -> bool {
+        let with_position = Notice {
+            position: Some(1),
+            progress_percent: Some(1),
+            estimated_wait_s: notice.opens_in_s,
+            ..notice.clone()
+        };
+        let nones = |notice| {
+            Some(
+                self.render(request, notice)
+                    .ok()?
+                    .to_lowercase()
+                    .matches("none")
+                    .count(),
+            )
+        };
+        nones(notice).is_some_and(|count| Some(count) <= nones(&with_position))
     }
 
     fn render(&self, request: PageRequest<'_>, notice: &Notice) -> Result<String, String> {
@@ -152,16 +197,18 @@ impl Template {
             state => notice.state,
             reason => notice.reason,
             expired => notice.expired,
-            number => notice.number,
+            invitation => notice.invitation,
+            number => notice.number.filter(|_| self.knows_draws || !notice.lacks_position()),
             position => notice.position,
             progress_percent => notice.progress_percent,
             estimated_wait_s => notice.estimated_wait_s,
             opens_in_s => notice.opens_in_s,
+            draw => notice.draw,
             title => notice.title,
             message => notice.message,
         };
         let page = self
-            .0
+            .environment
             .get_template(NAME)
             .and_then(|it| it.render(variables))
             .map_err(describe)?;
@@ -230,54 +277,6 @@ fn check_markup(page: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The notices with which a template is tested: every state, with and without its optional values, and with the
-/// longest texts.
-fn examples() -> impl Iterator<Item = Notice> {
-    use State::{
-        Closed, Full, Joining, Limited, NoCookies, PassLimited, Paused, Scheduled, Suspended,
-        Unavailable, Waiting,
-    };
-    let mut notices = [
-        Closed,
-        Full,
-        Limited,
-        PassLimited,
-        Unavailable,
-        NoCookies,
-        Joining,
-    ]
-    .map(|it| Notice::new(it, None))
-    .to_vec();
-    let states = [Waiting, Scheduled, Paused, Closed, Unavailable].map(|it| (it, None));
-    for (state, reason) in states
-        .into_iter()
-        .chain(HealthFailure::ALL.map(|it| (Suspended, Some(it))))
-    {
-        for value in [0, u64::from(u32::MAX)] {
-            let has_estimate = matches!(state, Waiting | Scheduled)
-                || reason == Some(HealthFailure::Timeout) && value > 0;
-            notices.push(Notice {
-                reason: reason.map(HealthFailure::name),
-                number: Some(value + 1),
-                position: Some(value as u32),
-                progress_percent: Some(value.min(100)),
-                estimated_wait_s: has_estimate.then_some(value),
-                opens_in_s: (state == Scheduled).then_some(value),
-                ..Notice::new(state, None)
-            });
-        }
-    }
-    notices.into_iter().flat_map(|notice| {
-        let longest = Expired::ALL.map(|it| Notice {
-            expired: Some(it),
-            title: "\"".repeat(ROOM_TITLE_MAX_BYTES),
-            message: "\"".repeat(ROOM_MESSAGE_MAX_BYTES),
-            ..notice.clone()
-        });
-        longest.into_iter().chain([notice])
-    })
-}
-
 fn duration(seconds: u64) -> String {
     let rounded = |unit_s: u64| seconds.saturating_add(unit_s / 2) / unit_s;
     match seconds {
@@ -340,6 +339,37 @@ mod tests {
             &Notice::new(State::Full, None),
         );
         assert!(text.contains("The queue is full"));
+    }
+
+    #[test]
+    fn a_template_without_the_draw_is_shown_before_it_unless_it_needs_a_position() {
+        let undrawn = examples_without_position()
+            .find(|notice| notice.state == State::Scheduled)
+            .unwrap();
+        for (source, is_shown) in [
+            ("{% if number %}{{ position + 1 }}{% endif %}", true),
+            (
+                "{% if position is not none %}{{ position }}{% endif %}{{ reason }}",
+                true,
+            ),
+            (
+                "{% if state == 'scheduled' %}{{ position }}{% endif %}",
+                false,
+            ),
+            (
+                "{% if state == 'scheduled' %}{{ estimated_wait_s | duration }}{% endif %}",
+                false,
+            ),
+        ] {
+            let template = load(&format!("{{{{ polling }}}}Our page {source}")).unwrap();
+            let page = WaitingPage(Some((PathBuf::new(), template)))
+                .render(PageRequest::default(), &undrawn);
+            assert_eq!(page.contains("Our page"), is_shown, "{source}");
+            assert_eq!(page.contains("drawn at random"), !is_shown, "{source}");
+        }
+        let error =
+            load("{{ polling }}{% if draw and number %}{{ position + 1 }}{% endif %}").err();
+        assert!(error.unwrap().contains("in the state"));
     }
 
     #[test]

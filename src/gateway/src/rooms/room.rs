@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::cookie::Signer;
 use super::limits::{HEALTH_PASS_MARGIN_S, LEADER_SILENCE_MAX, RENEWALS_PER_SESSION};
 use super::refusals::RecentRefusals;
-use super::visitor::{Bearer, Pass};
+use super::visitor::{Bearer, InvalidInvitation, Pass};
 
 /// A room as the leader described it in the reply to one heartbeat.
 pub(super) struct Room {
@@ -77,19 +77,23 @@ impl Room {
             .then_some(Pass { ends_s, ..pass })
     }
 
-    /// Exchanges an invitation's token for a pass. Returns `None` if the token is damaged, expired or void, or
-    /// if the room is closed.
-    pub fn redeem(&self, token: &str, unix_s: u64) -> Option<Pass> {
+    /// Exchanges an invitation's token for a pass.
+    pub fn redeem(&self, token: &str, unix_s: u64) -> Result<Pass, InvalidInvitation> {
         let Invitation {
             serial,
             expires_unix_s,
-        } = Invitation::verify(token, &self.info.key)?;
+        } = Invitation::verify(token, &self.info.key).ok_or(InvalidInvitation::Damaged)?;
         // Check only the start of the valid range, because the invitation may have been issued after the last
         // heartbeat.
-        let is_valid = serial >= self.info.invitations.start
-            && unix_s < expires_unix_s.into()
-            && self.info.state != RoomState::Closed;
-        is_valid.then(|| self.new_pass(Bearer::Invited { serial }, self.info.session_s))
+        if serial < self.info.invitations.start {
+            Err(InvalidInvitation::Withdrawn)
+        } else if unix_s >= expires_unix_s.into() {
+            Err(InvalidInvitation::Expired)
+        } else if self.info.state == RoomState::Closed {
+            Err(InvalidInvitation::Closed)
+        } else {
+            Ok(self.new_pass(Bearer::Invited { serial }, self.info.session_s))
+        }
     }
 
     pub fn health_check_pass(&self) -> Pass {
@@ -158,6 +162,7 @@ pub(super) mod tests {
             cookie_domain: String::new(),
             title: String::new(),
             message: String::new(),
+            draw: None,
         };
         edit(&mut info);
         Room::new("sale", info.into(), Rc::default())
@@ -229,24 +234,28 @@ pub(super) mod tests {
 
     #[test]
     fn a_damaged_expired_void_or_foreign_link_gives_no_pass() {
+        use InvalidInvitation::{Closed, Damaged, Expired, Withdrawn};
         let paused = room(|it| it.state = RoomState::Paused);
         assert_eq!(
             paused.redeem(TOKEN, 999).unwrap().bearer.id(),
             1_000_000_000_000_005
         );
-        assert_eq!(paused.redeem(TOKEN, 1_000), None);
-        for other in [
-            room(|it| it.invitations = 6..6),
-            room(|it| it.key.0[0] = 2),
-            room(|it| it.state = RoomState::Closed),
+        assert_eq!(paused.redeem(TOKEN, 1_000), Err(Expired));
+        for (other, reason) in [
+            (room(|it| it.invitations = 6..6), Withdrawn),
+            (room(|it| it.key.0[0] = 2), Damaged),
+            (room(|it| it.state = RoomState::Closed), Closed),
         ] {
-            assert_eq!(other.redeem(TOKEN, 0), None);
+            assert_eq!(other.redeem(TOKEN, 0), Err(reason));
         }
         for bit in 0..8 * TOKEN.len() {
             let mut damaged = TOKEN.as_bytes().to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(paused.redeem(&String::from_utf8_lossy(&damaged), 0), None);
-            assert_eq!(paused.redeem(&TOKEN[..bit / 8], 0), None);
+            assert_eq!(
+                paused.redeem(&String::from_utf8_lossy(&damaged), 0),
+                Err(Damaged)
+            );
+            assert_eq!(paused.redeem(&TOKEN[..bit / 8], 0), Err(Damaged));
         }
     }
 }

@@ -64,6 +64,20 @@ pub enum Expired {
     InvitedSession,
 }
 
+/// Why an invitation's link gave no pass.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InvalidInvitation {
+    /// The token is cut off or altered, or belongs to another room.
+    Damaged,
+    Expired,
+    /// `room end-sessions --invitations` has voided it.
+    Withdrawn,
+    /// The link is valid, but the room is closed.
+    Closed,
+    /// The link is valid, but its pass is over the pass limit.
+    Overused,
+}
+
 impl Visitor {
     /// The number to poll for this visitor, or `None` if the visitor never took one.
     ///
@@ -149,6 +163,27 @@ impl Bearer {
 
 impl Expired {
     pub(super) const ALL: [Self; 3] = [Self::Session, Self::Number, Self::InvitedSession];
+}
+
+impl InvalidInvitation {
+    pub const ALL: [Self; 5] = [
+        Self::Damaged,
+        Self::Expired,
+        Self::Withdrawn,
+        Self::Closed,
+        Self::Overused,
+    ];
+
+    /// The name in JSON, in templates and in the cookie that remembers it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Damaged => "damaged",
+            Self::Expired => "expired",
+            Self::Withdrawn => "withdrawn",
+            Self::Closed => "closed",
+            Self::Overused => "overused",
+        }
+    }
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use ticketing_core::channels::inspect::{ForceReleaseResult, GrantFilter, RoomEdi
 use ticketing_core::channels::messages::ToReplica;
 use ticketing_core::locks::limits::RELEASE_REPLY_MS;
 use ticketing_core::metrics::health::Problem;
-use ticketing_core::rooms::{Change, Voids};
+use ticketing_core::rooms::{Change, RoomResult, Voids};
 use ticketing_protocol::extension::RoomReply;
 use ticketing_protocol::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use ticketing_protocol::validate_key;
@@ -196,10 +196,9 @@ impl CommandBody {
                 ));
             }
             Self::ChangeRoom { name, settings } => {
-                settings.check()?;
                 return Ok(Target::Room(
                     room_name(name)?,
-                    RoomEdit::Change(Change::clone(settings)).into(),
+                    RoomEdit::Change(rooms::seeded(settings)?).into(),
                 ));
             }
             Self::EndRoomSessions { name, invitations } => {
@@ -374,7 +373,7 @@ impl CommandHandler {
             Target::Shards(wanted) => self.force_release(&wanted),
             Target::Room(name, edit) => {
                 let result = self.shards.edit_room(&name, &edit, ADMIN_COMMAND_TIMEOUT);
-                result.map(|it| rooms::admin_result(&name, &it, self.shards.leader_slot()))
+                result.map(|it| self.room_result(&name, &it))
             }
             Target::Invite {
                 name,
@@ -386,13 +385,18 @@ impl CommandHandler {
                         .edit_room(&name, &RoomEdit::Invite(count), ADMIN_COMMAND_TIMEOUT);
                 result.map(|it| match it {
                     Ok(RoomReply::Info(info)) => rooms::invitations(&info, valid_for_s),
-                    _ => rooms::admin_result(&name, &it, self.shards.leader_slot()),
+                    _ => self.room_result(&name, &it),
                 })
             }
         };
         done.unwrap_or_else(|| AdminResult::Later {
             message: "the node did not process the command in time".to_owned(),
         })
+    }
+
+    fn room_result(&self, name: &str, result: &RoomResult) -> AdminResult {
+        let cluster = self.shards.cluster.as_ref().map(|view| view.get());
+        rooms::admin_result(name, result, cluster.as_ref())
     }
 
     fn force_release(&self, wanted: &GrantFilter) -> Option<AdminResult> {

@@ -8,12 +8,18 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 use ticketing_core::channels::admin::AdminResult;
 use ticketing_core::channels::inspect::RoomEdit;
+use ticketing_core::metrics::cluster_view::ClusterState;
 use ticketing_core::rooms::limits::{INVITATION_COUNT, INVITATION_VALIDITY_S, ROOMS_MAX};
 use ticketing_core::rooms::{
     Change, Header, Invitation, Rejection, RoomResult, RoomStatus, Settings,
 };
-use ticketing_protocol::extension::{RoomInfo, RoomReply, SigningKey, is_valid_room_name};
+use ticketing_protocol::extension::{
+    DrawSeed, RoomInfo, RoomReply, SigningKey, is_valid_room_name,
+};
 use ticketing_protocol::limits::KEY_MAX_BYTES;
+use ticketing_raftlog::CommandFormat;
+
+use super::view::member_name;
 
 /// The response of `/rooms`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -47,16 +53,31 @@ pub fn unknown_room(name: &str) -> String {
 
 pub(super) fn creation(change: &Change) -> Result<RoomEdit, String> {
     let rate_per_min = change.rate_per_min.ok_or("a new room needs rate_per_min")?;
-    change.check()?;
+    let change = seeded(change)?;
     let mut key = SigningKey([0; 32]);
     let id = getrandom::fill(&mut key.0)
         .and_then(|()| getrandom::u64())
-        .map_err(|error| format!("cannot get random bytes from the kernel: {error}"))?;
+        .map_err(no_random_bytes)?;
     Ok(RoomEdit::Create(Header::new(
         id,
         key,
-        Settings::new(rate_per_min).with(change, crate::runtime::unix_ms()),
+        Settings::new(rate_per_min).with(&change, crate::runtime::unix_ms(), 0),
     )))
+}
+
+/// Checks a change, and chooses the seed if it starts a draw.
+pub(super) fn seeded(change: &Change) -> Result<Change, String> {
+    change.check()?;
+    let mut seeded = change.clone();
+    if change.draw {
+        let seed = seeded.draw_seed.insert(DrawSeed([0; 32]));
+        getrandom::fill(&mut seed.0).map_err(no_random_bytes)?;
+    }
+    Ok(seeded)
+}
+
+fn no_random_bytes(error: getrandom::Error) -> String {
+    format!("cannot get random bytes from the kernel: {error}")
 }
 
 pub(super) fn check_invitations(count: u32, valid_for_s: u32) -> Result<(), String> {
@@ -96,7 +117,7 @@ pub(super) fn invitations(info: &RoomInfo, valid_for_s: u32) -> AdminResult {
 pub(super) fn admin_result(
     name: &str,
     result: &RoomResult,
-    leader_slot: Option<u8>,
+    cluster: Option<&ClusterState>,
 ) -> AdminResult {
     let refused = |message| AdminResult::Refused { message };
     let later = |message: &str| AdminResult::Later {
@@ -105,7 +126,7 @@ pub(super) fn admin_result(
     match result {
         Ok(RoomReply::NotFound) => refused(unknown_room(name)),
         Ok(_) => AdminResult::Accepted,
-        Err(Rejection::NotLeader) => AdminResult::NotLeader { leader_slot },
+        Err(Rejection::NotLeader) => AdminResult::NotLeader { leader_slot: cluster.and_then(|state| state.leader_slot) },
         Err(Rejection::Unknown) => {
             later("the leader changed before the command was known to have committed")
         }
@@ -117,7 +138,35 @@ pub(super) fn admin_result(
             "the cluster has {ROOMS_MAX} rooms, or its memory for rooms is used up; remove an unused room \
              with `ticketing room delete`, which voids its numbers, passes and invitations"
         )),
+        Err(Rejection::NeedsUpgrade) => match cluster.and_then(why_format_is_unusable) {
+            Some(cause) => refused(format!(
+                "a draw needs a format that every member must be able to read, but {cause}"
+            )),
+            None => later("the leader is checking which formats the members can read"),
+        },
+        Err(Rejection::AlreadyDrawn) => refused(format!(
+            "the room \"{name}\" has had its draw; a second wave needs a new room"
+        )),
+        Err(Rejection::NoOpening) => refused(
+            "a draw needs an opening time in the future, by the leader's clock; give a later --opens-at"
+                .to_owned(),
+        ),
     }
+}
+
+/// Names the members that are not known to read the newest format, with the remedy.
+fn why_format_is_unusable(cluster: &ClusterState) -> Option<String> {
+    let causes = Vec::from_iter(cluster.members.iter().filter_map(|member| {
+        let name = member_name(member.slot, &member.node_id);
+        match member.command_format {
+            Some(CommandFormat::NEWEST) => None,
+            Some(_) => Some(format!("{name} runs an older release (upgrade it)")),
+            None => Some(format!(
+                "{name} has not connected since the leader started (start or replace it)"
+            )),
+        }
+    }));
+    (!causes.is_empty()).then(|| causes.join(", and "))
 }
 
 type OfRoom = fn(&RoomStatus) -> Option<u64>;

@@ -70,6 +70,10 @@ pub struct NodeStatus {
     pub mode: String,
     /// `sync` or `memory`.
     pub durability: String,
+    /// The newest format that the commands in the node's data directory may have. Release 0.1.0 does not report it,
+    /// and reads only format 1.
+    #[serde(default)]
+    pub command_format: Option<u64>,
     /// `starting`, `serving`, `recovering`, `leaderless`, `catching_up` or `stopping`.
     pub phase: String,
     /// How much longer a single node grants no lock, because of [`Problem::DroppedWrite`].
@@ -232,7 +236,7 @@ impl MemberStatus {
     }
 }
 
-fn member_name(slot: Option<u8>, node_id: &str) -> String {
+pub(super) fn member_name(slot: Option<u8>, node_id: &str) -> String {
     slot.map_or_else(|| format!("node {node_id}"), |slot| format!("slot {slot}"))
 }
 
@@ -443,6 +447,7 @@ impl NodeView {
                 Durability::Memory => "memory",
             }
             .to_owned(),
+            command_format: Some(self.consensus.command_format.get()),
             phase: self.phase(state.as_ref()).to_owned(),
             grant_wait_ms: self.grant_wait_ms(),
             shards: self.shards.len(),

@@ -8,6 +8,7 @@
 //! The parsers are stateless. The server must itself close a connection that sends Hello after its
 //! first frame, or another extension frame without Hello.
 
+mod draw;
 mod reply;
 mod request;
 mod room;
@@ -17,6 +18,7 @@ mod topology;
 
 use std::fmt;
 
+pub use draw::{Draw, DrawSeed, Drawn};
 pub use reply::{ExtReply, ParsedExtReply, parse_ext_reply};
 pub use request::{ExtAcquire, ExtRequest, ParsedExt, Target, parse_ext_request};
 pub use room::{RoomRefusal, RoomReply, RoomRequest};
@@ -32,7 +34,11 @@ use crate::limits::CLIENT_NAME_MAX_BYTES;
 
 /// The highest extension version that this crate implements. A connection uses the lower of the
 /// client's and the server's.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
+/// The first extension version in which the server sends [`Topology`].
+pub const TOPOLOGY_VERSION: u8 = 2;
+/// The first extension version whose replies describe a room's [`Draw`].
+pub const DRAW_VERSION: u8 = 3;
 
 /// Identifies one client object: 128 random bits, never stored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

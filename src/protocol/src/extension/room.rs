@@ -6,10 +6,10 @@
 use core::net::IpAddr;
 
 use super::room_info::{HealthFailure, RoomInfo, is_valid_line};
-use super::{Fields, nonzero};
+use super::{DRAW_VERSION, Fields, nonzero};
 use crate::frame::{self, BodyBounds, Malformed};
 use crate::limits::{
-    HEALTH_DETAIL_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, TOPOLOGY_BODY_MAX,
+    HEALTH_DETAIL_MAX_BYTES, KEY_MAX_BYTES, ROOM_MESSAGE_MAX_BYTES, ROOM_REPLY_BODY_MAX,
 };
 use crate::request::check_key;
 
@@ -25,7 +25,7 @@ pub(super) const REPLY_BOUNDS: BodyBounds = BodyBounds {
     min: 8 + 1,
     max: 8 + 1 + RoomInfo::BYTES_MAX,
 };
-const _: () = assert!(REPLY_BOUNDS.max <= TOPOLOGY_BODY_MAX);
+const _: () = assert!(REPLY_BOUNDS.max == ROOM_REPLY_BODY_MAX);
 
 /// An operation on a room. `M` is an owned or a borrowed string.
 ///
@@ -36,7 +36,8 @@ pub enum RoomRequest<M = String> {
     /// Gets [`RoomReply::Info`], and tells the leader that a gateway serves the room. A gateway sends
     /// one every [`crate::limits::ROOM_HEARTBEAT_MS`], without waiting for the earlier replies.
     Heartbeat,
-    /// Takes a number. Gets `Waiting`, `Called`, `Closed`, `Full` or `Limited`.
+    /// Takes a number. Gets `Waiting`, `Undrawn`, `Called`, `Closed`, `Full` or `Limited`. The leader may first hold
+    /// it for up to [`crate::limits::ROOM_JOIN_HOLD_MS`].
     Join {
         room_id: u64,
         /// The visitor's address, as the proxy reports it.
@@ -45,7 +46,7 @@ pub enum RoomRequest<M = String> {
     /// Like `Join`, but gets `Limited` unless the number can be called at once. It is for a request whose response
     /// cannot set a cookie, and never uses the network's share.
     TryJoin { room_id: u64, address: IpAddr },
-    /// Keeps a number present. Gets `Waiting`, `Called` or `Expired`.
+    /// Keeps a number present. Gets `Waiting`, `Undrawn`, `Called` or `Expired`.
     Poll {
         room_id: u64,
         /// Never 0.
@@ -53,10 +54,10 @@ pub enum RoomRequest<M = String> {
         /// When the number was issued. The leader uses it only to measure how long visitors wait.
         issued_s: u32,
     },
-    /// Closes the room, and gets `Info` once committed. The message must satisfy
+    /// Closes the room as the shop, and gets `Info` once committed. The message must satisfy
     /// [`super::is_valid_room_message`].
     Close { message: M },
-    /// Undoes a close, but not a pause. Gets `Info` once committed.
+    /// Undoes the shop's close, but not the operator's close or pause. Gets `Info` once committed.
     Reopen,
     /// Reports requests that the gateway refused without asking the leader, for the statistics. Gets `Info`.
     Refused {
@@ -105,8 +106,14 @@ pub enum RoomReply {
     Info(Box<RoomInfo>),
     Waiting {
         number: u64,
-        /// How many present numbers are lower than this one. The count rises when absent visitors return.
+        /// How many present numbers will be called before this one. The count rises when absent visitors return.
         ahead: u32,
+    },
+    /// The number waits, and gets its place in the draw at the opening.
+    Undrawn {
+        number: u64,
+        /// How many other numbers are present.
+        others: u32,
     },
     Called {
         number: u64,
@@ -295,6 +302,21 @@ impl<'a> RoomRequest<&'a str> {
 }
 
 impl RoomReply {
+    /// Converts the reply to one that a client of this extension version can parse.
+    pub fn limit_to_version(&mut self, version: u8) {
+        match self {
+            _ if version >= DRAW_VERSION => {}
+            Self::Info(info) => info.draw = None,
+            &mut Self::Undrawn { number, others } => {
+                *self = Self::Waiting {
+                    number,
+                    ahead: others,
+                };
+            }
+            _ => {}
+        }
+    }
+
     /// Appends the frame to `out`.
     pub fn encode(&self, request_id: u64, out: &mut Vec<u8>) {
         let mut put =
@@ -326,6 +348,9 @@ impl RoomReply {
             Self::NotFound => put(7, &[]),
             Self::Limited => put(8, &[]),
             Self::Discovered { name, cursor } => put(9, &[&cursor.to_be_bytes(), name.as_bytes()]),
+            Self::Undrawn { number, others } => {
+                put(10, &[&number.to_be_bytes(), &others.to_be_bytes()])
+            }
         }
     }
 
@@ -352,6 +377,10 @@ impl RoomReply {
             9 => Self::Discovered {
                 cursor: fields.u32()?,
                 name: fields.message(KEY_MAX_BYTES)?.into(),
+            },
+            10 => Self::Undrawn {
+                number: fields.number()?,
+                others: fields.u32()?,
             },
             _ => return Err(Malformed::InvalidField("kind")),
         };

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use super::{Fields, nonzero};
+use super::{Draw, Fields, nonzero};
 use crate::frame::Malformed;
 use crate::limits::{
     COOKIE_DOMAIN_MAX_BYTES, HEALTH_EXPECT_MAX_BYTES, HEALTH_URL_MAX_BYTES, KEY_MAX_BYTES,
@@ -52,6 +52,7 @@ pub struct RoomInfo {
     pub title: String,
     /// The operator's text for visitors. May be empty.
     pub message: String,
+    pub draw: Option<Draw>,
 }
 
 /// A page of the shop that gateways fetch, to learn whether it can take more visitors.
@@ -166,14 +167,15 @@ impl HealthFailure {
 }
 
 impl RoomInfo {
-    /// The largest encoding: the fixed-size fields, and five texts with their lengths.
+    /// The largest encoding: the fixed-size fields, five texts with their lengths, and the draw.
     pub(super) const BYTES_MAX: usize = 112
         + 5 * 2
         + COOKIE_DOMAIN_MAX_BYTES
         + ROOM_TITLE_MAX_BYTES
         + ROOM_MESSAGE_MAX_BYTES
         + HEALTH_URL_MAX_BYTES
-        + HEALTH_EXPECT_MAX_BYTES;
+        + HEALTH_EXPECT_MAX_BYTES
+        + Draw::BYTES_MAX;
 
     /// Removes all that only gateways may know: the signing key, and the health check, whose URL may have a secret.
     pub fn redact(&mut self) {
@@ -213,6 +215,9 @@ impl RoomInfo {
             bytes.extend((text.len() as u16).to_be_bytes());
             bytes.extend(text.as_bytes());
         }
+        if let Some(draw) = &self.draw {
+            draw.encode(&mut bytes);
+        }
         bytes
     }
 
@@ -243,6 +248,7 @@ impl RoomInfo {
             cookie_domain: fields.text(is_valid_cookie_domain)?,
             title: fields.text(|it| is_valid_line(it, ROOM_TITLE_MAX_BYTES))?,
             message: fields.text(is_valid_room_message)?,
+            draw: Draw::parse(fields)?,
         })
     }
 }

@@ -1,8 +1,9 @@
 //! The `w` frames at their longest. Whatever damage still parses must encode to the same bytes.
 
 use ticketing_protocol::extension::{
-    ExtRequest, HealthCheck, HealthFailure, ParsedExt, ParsedExtReply, RoomInfo, RoomRefusal,
-    RoomReply, RoomRequest, RoomState, SigningKey, parse_ext_reply, parse_ext_request,
+    DRAW_VERSION, Draw, DrawSeed, Drawn, ExtRequest, HealthCheck, HealthFailure, ParsedExt,
+    ParsedExtReply, RoomInfo, RoomRefusal, RoomReply, RoomRequest, RoomState, SigningKey,
+    parse_ext_reply, parse_ext_request,
 };
 use ticketing_protocol::limits::{
     COOKIE_DOMAIN_MAX_BYTES, HEALTH_DETAIL_MAX_BYTES, HEALTH_EXPECT_MAX_BYTES,
@@ -106,9 +107,8 @@ fn values_that_a_room_cannot_take_are_malformed() {
     }
 }
 
-#[test]
-fn replies_round_trip() {
-    let info = RoomInfo {
+fn longest_info() -> RoomInfo {
+    RoomInfo {
         id: 1,
         key: SigningKey([2; 32]),
         state: RoomState::Closed,
@@ -132,9 +132,60 @@ fn replies_round_trip() {
         title: "t".repeat(ROOM_TITLE_MAX_BYTES),
         cookie_domain: "a.".repeat(COOKIE_DOMAIN_MAX_BYTES / 2) + "a",
         message: "x".repeat(ROOM_MESSAGE_MAX_BYTES),
+        draw: Some(Draw {
+            seed_sha256: [16; 32],
+            first: 17,
+            drawn: Some(Drawn {
+                seed: DrawSeed([18; 32]),
+                count: 19,
+            }),
+        }),
+    }
+}
+
+#[test]
+fn an_older_gateway_gets_no_draw() {
+    let without_draw = RoomInfo {
+        draw: None,
+        ..longest_info()
     };
+    for (reply, older) in [
+        (
+            RoomReply::Info(longest_info().into()),
+            RoomReply::Info(without_draw.into()),
+        ),
+        (
+            RoomReply::Undrawn {
+                number: 1,
+                others: 2,
+            },
+            RoomReply::Waiting {
+                number: 1,
+                ahead: 2,
+            },
+        ),
+    ] {
+        let mut sent = reply.clone();
+        sent.limit_to_version(DRAW_VERSION);
+        assert_eq!(sent, reply);
+        sent.limit_to_version(DRAW_VERSION - 1);
+        assert_eq!(sent, older);
+    }
+}
+
+#[test]
+fn replies_round_trip() {
+    let (mut pending, mut without_draw) = (longest_info(), longest_info());
+    pending.draw.as_mut().unwrap().drawn = None;
+    without_draw.draw = None;
     for reply in [
-        RoomReply::Info(info.into()),
+        RoomReply::Info(longest_info().into()),
+        RoomReply::Info(pending.into()),
+        RoomReply::Info(without_draw.into()),
+        RoomReply::Undrawn {
+            number: 1,
+            others: 2,
+        },
         RoomReply::Waiting {
             number: 1,
             ahead: 2,

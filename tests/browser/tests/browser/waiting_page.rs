@@ -128,8 +128,12 @@ fn follow_invitations(kind: ProxyKind) {
         ));
     };
     sleep(secs(2));
-    for link in [expired, valid.replace("invite=0", "invite=1")] {
+    for (link, reason) in [
+        (expired, "has expired"),
+        (valid.replace("invite=0", "invite=1"), "is incomplete"),
+    ] {
         click(&link);
+        visit.sees(reason);
         assert_eq!(visit.number(), "1");
     }
     for _ in 0..2 {
@@ -305,6 +309,31 @@ fn without_javascript() {
         json!({"value": true}),
     );
     visit.enter(&visit.join());
+}
+
+#[test]
+fn explains_a_draw_without_javascript() {
+    let visit = Visit::start(ProxyKind::Nginx, &[]);
+    visit.room("set --opens-at 2090-01-01T00:00:00Z --draw");
+    visit.room("resume");
+    let draw = || visit.shop.site.status().unwrap()["draw"].clone();
+    assert_eq!(visit.join(), "1");
+    visit.shows_as("scheduled", "draw");
+    visit.browser.devtools(
+        "Emulation.setScriptExecutionDisabled",
+        json!({"value": true}),
+    );
+    visit.browser.reload();
+    visit.sees("coming earlier gains nothing");
+    visit.sees(draw()["seed_sha256"].as_str().unwrap());
+    assert!(!visit.browser.text().contains("ahead of you"));
+
+    visit.room("pause");
+    visit.room("set --opens-at now");
+    visit.sees(draw()["seed"].as_str().unwrap());
+    visit.sees("visitors ahead of you");
+    visit.shows_as("paused", "drawn");
+    visit.enter("1");
 }
 
 #[test]

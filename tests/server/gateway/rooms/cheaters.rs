@@ -303,3 +303,12 @@ fn a_number_outlasts_changes_of_the_cookie_domain() {
         gateway.log().contains("hop.test does not cover")
     });
 }
+
+#[test]
+fn a_quiet_room_holds_a_crowd_from_one_address_and_lets_all_of_it_in() {
+    let (_server, gateway) = start("--rate=50/s", &[]);
+    let crowd = [(); 70].map(|()| send(&gateway, "/rooms/sale", JSON));
+    for mut visitor in crowd {
+        assert_eq!(state_of(&visitor.response()), "entered");
+    }
+}

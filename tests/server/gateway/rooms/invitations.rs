@@ -7,7 +7,7 @@ use super::*;
 
 const SITE: &str = "http://127.0.0.1:1";
 
-/// Returns a visitor without a cookie if the link is refused.
+/// If the link is refused, the visitor's only cookie has the reason.
 fn open(gateway: &Gateway, link: &str, headers: &str) -> Visitor {
     let uri = link
         .strip_prefix(SITE)
@@ -56,7 +56,11 @@ fn each_link_is_one_visitor_until_it_is_voided() {
     };
     assert_eq!((0..20).filter(enters_from).count(), PASS_NETWORKS_MAX - 1);
     let late = open(&gateway, links[1], "x-forwarded-for: 10.1.0.1\r\n");
-    assert_eq!(late.cookie, "", "a useless pass would replace a number");
+    assert_eq!(
+        late.cookie.split(';').next(),
+        Some("ticketing_room_invitation=overused"),
+        "a useless pass would replace a number"
+    );
 
     let mut guest = open(&gateway, links[0], "");
     room(&server, "set sale --opens-at=now");
@@ -71,8 +75,24 @@ fn each_link_is_one_visitor_until_it_is_voided() {
     assert_eq!(open(&gateway, links[0], "").poll(&gateway).status, 200);
     room(&server, "end-sessions sale --invitations");
     wait_until("the link is void", || {
-        open(&gateway, links[0], "").cookie.is_empty()
+        open(&gateway, links[0], "").poll(&gateway).status != 200
     });
+    for (link, reason) in [
+        (links[0], "withdrawn"),
+        (&links[0].replace("invite=0", "invite="), "damaged"),
+    ] {
+        let address = "x-forwarded-for: 10.2.0.1\r\n";
+        let notice = ask(
+            &gateway,
+            "/rooms/sale",
+            &(open(&gateway, link, address).headers() + address),
+        )
+        .json();
+        assert_eq!(
+            [&notice["state"], &notice["invitation"]],
+            ["paused", reason]
+        );
+    }
 
     let audit = std::fs::read_to_string(server.data_dir().join("audit.jsonl")).unwrap();
     let signature = &links[0][links[0].len() - 36..][..32];

@@ -1,6 +1,7 @@
 //! The rooms listener, called as a proxy calls it.
 
 mod cheaters;
+mod draw;
 mod faults;
 mod health;
 mod invitations;

@@ -9,7 +9,7 @@ use ticketing_core::channels::inspect::{RoomEdit, ShardQuery};
 use ticketing_core::channels::messages::ToShard;
 use ticketing_core::locks::{key_hash, shard_of};
 use ticketing_core::rooms::{Change, Header, Settings, Voids};
-use ticketing_protocol::extension::{HealthFailure, RoomReply, RoomRequest, SigningKey};
+use ticketing_protocol::extension::{DrawSeed, HealthFailure, RoomReply, RoomRequest, SigningKey};
 use ticketing_protocol::limits::ROOM_HEARTBEAT_MS;
 
 use super::sim::{Event, LAST_REQUEST_US, Sim};
@@ -78,6 +78,9 @@ impl Sim {
             }
             RoomEvent::Operator => {
                 self.operate_room();
+                if gateways_are_up && self.rng.chance(250) {
+                    self.close_or_reopen_as_shop();
+                }
                 self.rng.below(SECOND)
             }
             RoomEvent::Arrival => {
@@ -115,9 +118,11 @@ impl Sim {
                 reply,
             ) => {
                 visitor.cookie = match reply {
-                    Some(RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. }) => {
-                        Some((room_id, number))
-                    }
+                    Some(
+                        RoomReply::Waiting { number, .. }
+                        | RoomReply::Undrawn { number, .. }
+                        | RoomReply::Called { number, .. },
+                    ) => Some((room_id, number)),
                     Some(RoomReply::Expired | RoomReply::NotFound) => None,
                     _ => visitor.cookie,
                 };
@@ -134,7 +139,7 @@ impl Sim {
         if self.rng.chance(30) && !self.faults_stopped() {
             self.visitors.shop_down_until_us = self.now_us() + self.rng.below(4 * SECOND);
         }
-        let is_down = self.now_us() < self.visitors.shop_down_until_us;
+        let is_down = self.now_us() < self.visitors.shop_down_until_us || self.rng.chance(30);
         let failure = is_down.then(|| *self.rng.pick(&HealthFailure::ALL));
         let request = RoomRequest::Checked {
             check_id,
@@ -208,6 +213,17 @@ impl Sim {
         self.flush_client(gateway);
     }
 
+    fn close_or_reopen_as_shop(&mut self) {
+        let request = match self.rng.chance(250) {
+            true => RoomRequest::Close {
+                message: "Sold out".to_owned(),
+            },
+            false => RoomRequest::Reopen,
+        };
+        let (gateway, room) = (self.rng.index(GATEWAYS), *self.rng.pick(&ROOMS));
+        self.call_room(gateway, room, request, Call::Report);
+    }
+
     fn operate_room(&mut self) {
         if self.rng.chance(20) && !self.faults_stopped() {
             self.visitors.gateways_down_until_us = self.now_us() + self.rng.range(1, 5) * SECOND;
@@ -215,12 +231,17 @@ impl Sim {
         let Some(host) = self.leader() else { return };
         let (unix_ms, rng) = (shard_unix_ms(host, self.now_us()), &mut self.rng);
         let (name, rate_per_min) = (*rng.pick(&ROOMS), *rng.pick(&RATES_PER_MIN));
+        let draw = rng.chance(200);
         let change = Change {
+            // A new title shows the checkers that an operator has changed the settings.
+            title: Some(rng.draw().to_string()),
+            draw,
+            draw_seed: draw.then(|| DrawSeed(rng.bytes())),
             rate_per_min: rng.chance(500).then_some(rate_per_min),
             session_s: Some(rng.range(1, 5) as u32),
             is_paused: Some(rng.chance(150)),
             is_closed: Some(rng.chance(100)),
-            opens_at_unix_ms: rng.chance(200).then(|| unix_ms + rng.below(2_000)),
+            opens_at_unix_ms: (draw || rng.chance(100)).then(|| unix_ms + rng.below(3_000)),
             network_share_per_mille: Some(*rng.pick(&[0, 10, 10, 100])),
             exempt_networks: Some(vec![EXEMPT_ADDRESS.into()]),
             health_url: (name == ROOMS[0]).then(|| "http://shop".to_owned()),
@@ -234,7 +255,7 @@ impl Sim {
             _ => RoomEdit::Create(Header::new(
                 rng.draw(),
                 SigningKey(rng.bytes()),
-                Settings::new(rate_per_min).with(&change, unix_ms),
+                Settings::new(rate_per_min).with(&change, unix_ms, 0),
             )),
         });
         let process = self.process(host);

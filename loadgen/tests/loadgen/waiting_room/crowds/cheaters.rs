@@ -44,6 +44,76 @@ fn a_script_with_a_head_start_gets_only_its_share() -> Result {
 
 #[test]
 #[ignore = "needs nginx: make waiting-room"]
+fn a_script_just_ahead_of_a_sudden_rush_gets_little_more_than_its_burst() -> Result {
+    let mut sale = Sale::start()?;
+    let crowd = sale.crowd(3_000, "--seconds 3 --scripts 1 --head-start 300ms");
+    sale.watch_until("entered", 150)?;
+    assert_eq!(crowd.stop()["visitors"]["limited"], 0);
+    sale.assert_entered(1..=100);
+    let taken = sale.scripts.lock().unwrap().range(..=100).count();
+    println!("sudden rush: the script took {taken} of the first 100 numbers");
+    assert!((5..=10).contains(&taken));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs nginx: make waiting-room"]
+fn a_quiet_room_refuses_none_of_a_crowd_from_one_address() -> Result {
+    let sale = Sale::start()?;
+    let report = sale
+        .crowd(70, "--seconds 0 --addresses 1 --failed-at-most 0")
+        .finish(TIMEOUT);
+    println!(
+        "one address: the longest wait was {} ms",
+        report["wait"]["max_ms"]
+    );
+    assert_eq!(
+        [
+            &report["visitors"]["entered"],
+            &report["visitors"]["limited"]
+        ],
+        [70, 0]
+    );
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs nginx: make waiting-room"]
+fn a_draw_gives_early_scripts_only_their_share_even_if_the_leader_dies_at_the_opening() -> Result {
+    let mut taken = Vec::new();
+    for kills_leader in [false, false, true] {
+        let mut sale = Sale::start()?;
+        let opening = SystemTime::now() + secs(25);
+        sale.site.room(&format!(
+            "set --draw --opens-at {}",
+            humantime::format_rfc3339(opening)
+        ))?;
+        let crowd = sale.crowd(5_000, "--scripts 20 --head-start 5 --seconds 12");
+        sleep(opening.duration_since(SystemTime::now()).unwrap());
+        if kills_leader {
+            sale.kill_leader()?;
+        }
+        sale.watch_until("entered", 110)?;
+        // loadgen fails if a number is called out of its drawn order.
+        assert_eq!(crowd.stop()["visitors"]["arrived"], 5_000);
+        let mut entries = Vec::from_iter(sale.entries.lock().unwrap().clone());
+        entries.sort_by_key(|&(_, at)| at);
+        let scripts = sale.scripts.lock().unwrap();
+        taken.push(
+            entries[..100]
+                .iter()
+                .filter(|(number, _)| scripts.contains(number))
+                .count(),
+        );
+        println!("draw: {}", sale.site.status()?["draw"]);
+    }
+    println!("draw: the scripts took {taken:?} of the first 100 entries");
+    assert!((1..=40 * taken.len()).contains(&taken.iter().sum()));
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs nginx: make waiting-room"]
 fn newcomers_get_numbers_after_a_flood_of_which_a_few_keep_polling() -> Result {
     let mut sale = Sale::with_settings("limits.room_numbers = 12000")?;
     sale.operate("pause", 0.0)?;

@@ -5,7 +5,7 @@
 mod cheaters;
 mod outages;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,11 +37,14 @@ fn scaled(real: u64) -> u64 {
 
 /// When the shop first saw each `Ticketing-Visitor`.
 type Entries = Arc<Mutex<BTreeMap<u64, Instant>>>;
+/// The visitors that came from the addresses of loadgen's scripts.
+type Scripts = Arc<Mutex<BTreeSet<u64>>>;
 
 struct Sale {
     site: Site,
     proxy: RoomProxy,
     entries: Entries,
+    scripts: Scripts,
     is_shop_down: Arc<AtomicBool>,
     rate: RateChecker,
     began: Instant,
@@ -91,13 +94,16 @@ impl Sale {
         };
         let is_shop_down = Arc::default();
         let (recorded, is_down) = (Arc::clone(&entries), Arc::clone(&is_shop_down));
-        std::thread::spawn(move || serve_shop(&shop, &recorded, &is_down));
+        let scripts = Scripts::default();
+        let seen = Arc::clone(&scripts);
+        std::thread::spawn(move || serve_shop(&shop, &recorded, &seen, &is_down));
         let (proxy, mut rate) = (RoomProxy::start(kind, &routes), RateChecker::default());
         rate.set_limit(0.0, RATE_PER_S as f64);
         Ok(Self {
             site,
             proxy,
             entries,
+            scripts,
             is_shop_down,
             rate,
             began: Instant::now(),
@@ -178,14 +184,18 @@ impl Sale {
     }
 }
 
-fn serve_shop(listener: &TcpListener, entries: &Entries, is_down: &AtomicBool) {
+fn serve_shop(listener: &TcpListener, entries: &Entries, scripts: &Scripts, is_down: &AtomicBool) {
     for mut stream in listener.incoming().flatten() {
         if is_down.load(Ordering::Relaxed) {
             continue;
         }
         let lines = BufReader::new(&stream).lines().map_while(Result::ok);
-        for line in lines.take_while(|it| !it.is_empty()) {
+        let head = Vec::from_iter(lines.take_while(|it| !it.is_empty()));
+        for line in &head {
             if let Some(number) = line.strip_prefix("Ticketing-Visitor: ") {
+                if head.iter().any(|line| line.contains(" 203.0.113.")) {
+                    scripts.lock().unwrap().insert(number.parse().unwrap());
+                }
                 entries
                     .lock()
                     .unwrap()

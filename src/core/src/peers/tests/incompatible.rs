@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::peers::incompatible::{PEER_INCOMPATIBLE_MS, PEER_INCOMPATIBLE_RETRY_MS};
-use crate::peers::wire::{HEADER_BYTES, Keepalive};
+use crate::peers::wire::{HEADER_BYTES, Keepalive, Versions};
 
 /// Slot 1 has dialed slot 0.
 struct Link {
@@ -139,7 +139,10 @@ fn an_incompatible_process_has_to_wait_but_a_new_one_is_admitted_at_once() {
 #[test]
 fn a_hello_of_another_build_makes_its_node_incompatible() {
     // The lowest version, and a reserved byte.
-    for (offset, cause) in [(8, "supports protocol version 200"), (13, "reserved bytes")] {
+    for (offset, cause) in [
+        (8, "supports protocol versions 200"),
+        (13, "reserved bytes"),
+    ] {
         let mut hello = node(0, 1).own_hello(DIALED).encode();
         hello[offset] = 200;
         let mut peers = node(1, 1);
@@ -150,5 +153,24 @@ fn a_hello_of_another_build_makes_its_node_incompatible() {
             peers.dialer.next_deadline_ms(),
             Some(PEER_INCOMPATIBLE_RETRY_MS)
         );
+    }
+}
+
+#[test]
+fn an_older_release_is_admitted_only_until_a_newer_format_is_in_use() {
+    let mut hello = node(0, 1).own_hello(DIALED);
+    hello.versions = Versions { oldest: 1, more: 0 };
+    for (format, is_refused) in [(CommandFormat::V1, false), (CommandFormat::V2, true)] {
+        let mut peers = node(1, 1);
+        peers.raft.command_format = format;
+        peers.connected(0, DIALED);
+        inject(&mut peers, DIALED, &hello.encode());
+        let cause = peers.incompatibility(NODES[0]);
+        assert_eq!(
+            cause.is_some_and(|cause| cause.contains("upgrade the peer")),
+            is_refused
+        );
+        let offered = peers.own_hello(DIALED).versions;
+        assert_eq!(offered.agree(hello.versions).is_none(), is_refused);
     }
 }

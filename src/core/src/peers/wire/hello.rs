@@ -18,6 +18,7 @@ use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 use ticketing_protocol::limits::{SLOT_MAX, SLOT_UNKNOWN};
+use ticketing_raftlog::CommandFormat;
 use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::EntryId;
 
@@ -32,8 +33,9 @@ pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
 /// Size of a verdict and its proof, in bytes.
 pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
 pub const NONCE_LEN: usize = 32;
-/// The peer protocol versions that this binary supports.
-pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 0 };
+/// The peer protocol versions that this binary supports. They have the same frames. Version 2 adds commands of
+/// [`CommandFormat::V2`] to the entries and snapshots in them.
+pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 1 };
 
 const MAGIC: [u8; 8] = *b"TCKPEER1";
 const DIALER_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
@@ -49,6 +51,24 @@ pub struct Versions {
 }
 
 impl Versions {
+    /// The versions in which a node can send its log, if that has commands of this format.
+    #[must_use]
+    pub fn carrying(format: CommandFormat) -> Self {
+        match format {
+            CommandFormat::V1 => SUPPORTED_VERSIONS,
+            CommandFormat::V2 => Self { oldest: 2, more: 0 },
+        }
+    }
+
+    /// The newest format of commands that a node with these versions can read.
+    #[must_use]
+    pub fn command_format(self) -> CommandFormat {
+        match self.newest() {
+            ..=1 => CommandFormat::V1,
+            _ => CommandFormat::V2,
+        }
+    }
+
     #[must_use]
     pub fn newest(self) -> u16 {
         self.oldest.saturating_add(self.more.into())
@@ -109,6 +129,12 @@ pub enum HelloError {
          the older node one release at a time"
     )]
     Version(Versions),
+    /// The peer could not read this node's log.
+    #[error(
+        "the peer supports protocol {0}, but this cluster already uses a newer format: upgrade \
+         the peer"
+    )]
+    Outdated(Versions),
     #[error("hello has an invalid slot, start counter or reserved bytes")]
     Field,
 }

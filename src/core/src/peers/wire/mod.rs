@@ -1,4 +1,4 @@
-//! The peer protocol's wire format, version 1 (`docs/reference/peer-protocol.md`).
+//! The peer protocol's wire format (`docs/reference/peer-protocol.md`).
 //!
 //! Integers are little-endian, so log records can be sent in their on-disk format. A connection
 //! starts with a mutually authenticated [`hello`], followed by [`Frame`]s.

@@ -566,17 +566,17 @@ fn requires_overlapping_versions() {
     assert_eq!(refused, Err(HelloError::Version(incompatible.versions)));
     let message = refused.unwrap_err().to_string();
     assert!(
-        message.contains("protocol versions 2 to 5")
-            && message.contains("this node supports version 1")
+        message.contains("protocol versions 3 to 6")
+            && message.contains("this node supports versions 1 to 2")
     );
 }
 
 #[test]
-fn hello_announces_version_one() {
-    // The bytes encode protocol version 1 (u16), the sender's slot 3, a count of 0 additional
-    // supported versions, and four reserved zeros.
+fn hello_announces_versions_one_and_two() {
+    // The bytes encode protocol version 1 (u16), the sender's slot 3, a count of 1 additional
+    // supported version, and four reserved zeros.
     let bytes = hello(3).encode();
-    assert_eq!(bytes[8..16], [1, 0, 3, 0, 0, 0, 0, 0]);
+    assert_eq!(bytes[8..16], [1, 0, 3, 1, 0, 0, 0, 0]);
 }
 
 proptest! {

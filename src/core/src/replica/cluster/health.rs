@@ -87,6 +87,7 @@ impl Replica {
             return Ok(());
         }
         self.check_log_progress();
+        self.review_formats();
         self.review_cluster()
     }
 

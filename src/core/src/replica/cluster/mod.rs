@@ -8,6 +8,7 @@
 
 mod admin;
 mod disk_history;
+mod formats;
 mod hashes;
 pub(super) mod health;
 mod membership;
@@ -26,7 +27,9 @@ use ticketing_raftlog::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Extent, ExtentKind, Input, Role, Snapshot, Start,
     Timing,
 };
-use ticketing_raftlog::{Log, LogIndex, NodeId, Opened, PeersFile, RecordKind, SnapshotMeta};
+use ticketing_raftlog::{
+    CommandFormat, Log, LogIndex, NodeId, Opened, PeersFile, RecordKind, SnapshotMeta,
+};
 
 use self::admin::Admin;
 use self::hashes::Hashes;
@@ -147,7 +150,7 @@ impl Cluster {
             peers: Peers::new(
                 now.us,
                 setup.peers,
-                raft_state(&core),
+                raft_state(&core, opened.store.state().command_format),
                 setup.file,
                 log.reserve(),
             ),
@@ -240,7 +243,9 @@ impl Replica {
             return Ok(());
         };
         let (now_ms, core) = (self.now.ms(), &self.core);
-        cluster.peers.set_raft_state(raft_state(core));
+        cluster
+            .peers
+            .set_raft_state(raft_state(core, self.writer.command_format()));
         for (term, offset) in self.dispatcher.token_offsets.iter() {
             cluster.peers.record_token_offset(term, offset);
         }
@@ -274,6 +279,7 @@ impl Replica {
         match event {
             Event::Connected(peer) => {
                 tracing::info!(%peer, "peer connected");
+                self.review_formats();
                 self.send_commit_ages([peer]);
                 self.step(Input::PeerConnected { peer })?;
                 if self.is_ready() {
@@ -512,12 +518,13 @@ impl Replica {
     }
 }
 
-fn raft_state(core: &Core) -> RaftState {
+fn raft_state(core: &Core, command_format: CommandFormat) -> RaftState {
     let entry = |index| EntryId {
         term: core.term_at(index).unwrap_or_default(),
         index,
     };
     RaftState {
+        command_format,
         config: core.config().config,
         is_leader: core.role() == Role::Leader,
         term: core.term(),

@@ -219,6 +219,7 @@ impl StatusPublisher {
                 .profile_of(node)
                 .and_then(|it| it.version())
                 .map(str::to_owned),
+            command_format: peers.command_format_of(node),
             differences: settings.lasting(node),
         }
     }

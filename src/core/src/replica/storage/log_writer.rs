@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use ticketing_raftlog::raft::{Epoch, Exclusion, Input};
 use ticketing_raftlog::{
-    BatchBuilder, Control, Durability, HardState, HardStateStore, Log, LogIndex, NeedSegment,
-    PendingWrite, Segment, Term,
+    BatchBuilder, CommandFormat, Control, Durability, HardState, HardStateStore, Log, LogIndex,
+    NeedSegment, PendingWrite, RecordKind, Segment, Term, payloads,
 };
 
 use super::submit::Submit;
@@ -16,6 +16,7 @@ use crate::fatal::FatalError;
 use crate::limits::PROPOSALS_AHEAD;
 use crate::metrics::counters::{RecentMin, ReplicaCounters};
 use crate::replica::Now;
+use crate::rooms::RoomCommand;
 
 /// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
@@ -37,6 +38,9 @@ pub(crate) struct LogWriter {
     store: Option<HardStateStore>,
     hard_state_due: Option<HardState>,
     token_offset_due: Option<u64>,
+    // The newest format of any command that the writer was given, and whether the state file still lacks it.
+    command_format: CommandFormat,
+    is_command_format_due: bool,
     tail_certain_due: bool,
     exclusion_due: Option<Option<Exclusion>>,
     // Whether Raft is waiting for the duration of a synced write.
@@ -117,6 +121,8 @@ pub(crate) enum StateChange {
     Ceiling(LogIndex),
     /// A single node's token offset. With memory durability it keeps tokens monotonic after a power loss.
     TokenOffset(u64),
+    /// A newer format of commands, which must be recorded before the log has one.
+    CommandFormat(CommandFormat),
     /// The log is complete again after a torn tail, or a single node has waited out its leases.
     TailCertain,
     /// The voters that this leader does not count. Appends do not wait for it.
@@ -136,6 +142,7 @@ impl StateChange {
             Self::HardState(state) => store.write(&state),
             Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
             Self::TokenOffset(offset) => store.raise_token_offset(offset),
+            Self::CommandFormat(format) => store.raise_command_format(format),
             Self::TailCertain => store.record_tail_certain(),
             Self::Exclusion(exclusion) => store.record_exclusion(exclusion),
             Self::Probe | Self::TestVote => {
@@ -152,6 +159,7 @@ impl StateChange {
             Self::HardState(_) => "persisting term and vote",
             Self::Ceiling(_) => "persisting the upper bound on log indexes",
             Self::TokenOffset(_) => "persisting the token offset",
+            Self::CommandFormat(_) => "recording the format of commands",
             Self::TailCertain => "recording that the log is complete",
             Self::Exclusion(_) => "recording the absent voters",
             Self::Probe | Self::TestVote => "timing a write",
@@ -177,6 +185,8 @@ impl LogWriter {
             last,
             highest: last,
             marked: LogIndex(0),
+            command_format: store.state().command_format,
+            is_command_format_due: false,
             store: Some(store),
             hard_state_due: None,
             token_offset_due: None,
@@ -331,6 +341,21 @@ impl LogWriter {
         self.token_offset_due = Some(offset);
     }
 
+    pub(crate) fn command_format(&self) -> CommandFormat {
+        self.command_format
+    }
+
+    pub(crate) fn raise_command_format(&mut self, format: CommandFormat) {
+        if format > self.command_format {
+            tracing::info!(
+                format = format as u32,
+                "using a newer format of commands; earlier releases can no longer run this node"
+            );
+            self.command_format = format;
+            self.is_command_format_due = true;
+        }
+    }
+
     pub(crate) fn persist_tail_certain(&mut self) {
         self.tail_certain_due = true;
     }
@@ -340,6 +365,10 @@ impl LogWriter {
     }
 
     pub(crate) fn append(&mut self, entries: Entries, epoch: Epoch) {
+        if entries.kind == RecordKind::Command && self.command_format < CommandFormat::NEWEST {
+            let formats = payloads(&entries.payloads).map(RoomCommand::format_of);
+            self.raise_command_format(formats.max().unwrap_or_default());
+        }
         self.last = entries.last();
         self.highest = self.highest.max(self.last);
         self.tail.push(tail::Op::Entries(entries), epoch);
@@ -511,6 +540,9 @@ impl LogWriter {
             StateChange::HardState(state) => return Ok(Some(Input::HardStatePersisted(state))),
             StateChange::Ceiling(ceiling) => self.log.ceiling_raised(ceiling),
             StateChange::TokenOffset(_) => self.token_offset_due = None,
+            StateChange::CommandFormat(format) => {
+                self.is_command_format_due = format < self.command_format;
+            }
             StateChange::TailCertain => self.tail_certain_due = false,
             StateChange::Probe => return Ok(self.take_probe_result(now)),
             StateChange::TestVote => self.is_test_vote_due = false,
@@ -538,10 +570,12 @@ impl LogWriter {
     /// The change to the state file that must be durable before the next append.
     fn state_change_due(&self) -> Option<StateChange> {
         let offset = self.token_offset_due.map(StateChange::TokenOffset);
+        let format = StateChange::CommandFormat(self.command_format);
         let needs_probe = self.is_probing && self.durability == Durability::Memory;
         self.hard_state_due
             .map(StateChange::HardState)
             .or(offset)
+            .or(self.is_command_format_due.then_some(format))
             .or(self.tail_certain_due.then_some(StateChange::TailCertain))
             .or(needs_probe.then_some(StateChange::Probe))
     }

@@ -1,10 +1,11 @@
 //! Loads a snapshot into the shards, before any later log entry is dispatched.
 
-use ticketing_raftlog::{LogIndex, OpenError, SnapshotReader};
+use ticketing_raftlog::{CommandFormat, LogIndex, OpenError, SnapshotReader};
 
 use super::submit::Submit;
 use crate::fatal::{Fatal, FatalError};
 use crate::replica::dispatch::Dispatcher;
+use crate::rooms::format_of_chunk;
 
 pub(crate) struct Restore {
     // The index of the snapshot being loaded.
@@ -30,6 +31,11 @@ impl Chunk {
             body,
             result,
         }
+    }
+
+    /// The newest format of the chunk's commands.
+    pub(crate) fn command_format(&self) -> CommandFormat {
+        format_of_chunk(&self.body)
     }
 }
 

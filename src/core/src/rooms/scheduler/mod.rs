@@ -5,17 +5,20 @@
 //! Calls are triggered by the gateways' requests, and not by a timer. So no call is wasted while all gateways
 //! are down.
 
+mod joins;
 mod suspension;
 mod update;
 
 use core::net::IpAddr;
 
 use ticketing_protocol::extension::RoomReply;
+use ticketing_raftlog::CommandFormat;
 
 use super::activity::{Activity, LastMinute};
 use super::command::{NumberState, RoomCommand, RoomOperation, Update, Voids};
 use super::gateways::Gateways;
 use super::health::Health;
+use super::held::HeldJoins;
 use super::limits::{BURST_MS, CLOCK_ENTRY_INTERVAL_MS, ENTRY_TOLERANCE_MS, RoomLimits};
 use super::pacing::Pacing;
 use super::presence::Presence;
@@ -67,6 +70,8 @@ pub(super) struct Scheduler<R> {
     pub refusals: RefusalCounters,
     /// The requests that the next command will cover, in arrival order.
     queued: Vec<(R, Queued)>,
+    /// The joins beyond their network's burst that wait for a spare call.
+    held: HeldJoins<R>,
     /// The command that is proposed but not yet applied. No other is proposed meanwhile.
     in_flight: Option<InFlight<R>>,
     /// Whether the next proposal should try to call numbers. A gateway's request sets it. It stays set while
@@ -91,6 +96,10 @@ pub(super) enum Queued {
     /// A poll, or a join that has been given its number.
     Poll(Poll),
     Change(Box<Change>),
+    /// The shop's close, with its message.
+    Close(Box<str>),
+    /// The shop's reopen.
+    Reopen,
     EndSessions(Voids),
     /// Issues this many invitations.
     Invite(u32),
@@ -116,6 +125,15 @@ impl<R> Scheduler<R> {
     pub fn new(now_ms: u64, record: &Record, limits: RoomLimits, start: Start) -> Self {
         let mut presence = Presence::new(now_ms, record.numbers(NumberState::Present).clone());
         presence.grant_grace(now_ms, now_ms + limits.presence_ms, record.header().issued);
+        if let Some(shuffle) = record
+            .header()
+            .settings
+            .draw
+            .and_then(|draw| draw.shuffle())
+            && !bug::FailoverForgetsDraw.injected()
+        {
+            presence.draw(shuffle);
+        }
         let mut pacing = Pacing::new(now_ms, record.header().settings.rate_per_min);
         if start == Start::NewRoom || bug::FailoverAddsRate.injected() {
             pacing.fill();
@@ -135,6 +153,7 @@ impl<R> Scheduler<R> {
             entered: 0,
             refusals: RefusalCounters::default(),
             queued: Vec::new(),
+            held: HeldJoins::new(),
             in_flight: None,
             may_call: false,
             next_call_ms: 0,
@@ -203,7 +222,8 @@ impl<R> Scheduler<R> {
             .iter()
             .chain(in_flight)
             .map(|it| it.1.weight())
-            .sum()
+            .sum::<usize>()
+            + self.held.len()
     }
 
     pub fn request_sweep(&mut self) {
@@ -211,19 +231,135 @@ impl<R> Scheduler<R> {
         self.may_call |= bug::CallsWithoutGateway.injected();
     }
 
-    pub fn is_ready_to_propose(&self) -> bool {
-        self.in_flight.is_none() && (self.may_call || self.is_sweep_due || !self.queued.is_empty())
+    /// When [`Self::advance`] has work to do, which may be in the past. `u64::MAX` if it has none.
+    pub fn next_deadline_ms(&self, record: &Record) -> u64 {
+        match self.presence.is_indexing() {
+            true => 0,
+            false => self.proposal_due_ms(record),
+        }
     }
 
-    /// Proposes a command for the queued requests, or replies to them at once if nothing needs to be logged.
+    /// Continues to index a draw, and proposes a command if one is due.
     ///
-    /// `has_space` is false while the log is full or stalled. No number is issued, called or swept then, but
-    /// settings can still change.
-    pub fn propose(
+    /// `usable` is the newest format that the command may have. `has_space` is false while the log is full or
+    /// stalled. No number is issued, called or swept then, but settings can still change.
+    pub fn advance(
         &mut self,
         now: Now,
         record: &Record,
         reservation: &mut Reservation,
+        usable: CommandFormat,
+        has_space: bool,
+        out: &mut RoomOutputs<R>,
+    ) {
+        self.presence.continue_indexing();
+        if self.proposal_due_ms(record) <= now.ms {
+            self.propose(now, record, reservation, usable, has_space, out);
+        }
+    }
+
+    pub fn in_flight(&self) -> Option<&RoomCommand> {
+        self.in_flight.as_ref().map(|it| &it.command)
+    }
+
+    /// Applies the update in flight to the record, and replies to the requests that waited for it.
+    pub fn committed(
+        &mut self,
+        now: Now,
+        record: &mut Record,
+        clock_ms: u64,
+        update: &Update,
+        out: &mut RoomOutputs<R>,
+    ) {
+        let in_flight = self.in_flight.take().expect("an update is in flight");
+        let has_new_check = update
+            .settings
+            .as_ref()
+            .is_some_and(|it| it.health_check != record.header().settings.health_check);
+        if has_new_check {
+            self.health.reset(now.ms);
+            self.unchecked_entries = 0;
+        }
+        let old_draw = record.header().settings.draw;
+        record.update(clock_ms, update);
+        let until_ms = now.ms + self.limits.first_presence_ms;
+        self.presence
+            .committed(update, record.header().issued, until_ms);
+        let new_draw = record
+            .header()
+            .settings
+            .draw
+            .filter(|&draw| Some(draw) != old_draw);
+        if let Some(shuffle) = new_draw.and_then(|draw| draw.shuffle())
+            && !bug::IgnoresDraw.injected()
+        {
+            self.presence.draw(shuffle);
+        }
+        self.last_minute.at(now.ms).called += in_flight.calls;
+        self.reply_to_all(now, record, in_flight.requests, out);
+    }
+
+    /// Rejects all pending requests, because this node is no longer the leader.
+    pub fn abort(&mut self, out: &mut RoomOutputs<R>) {
+        let proposed = self.in_flight.take().into_iter().flat_map(|it| it.requests);
+        out.replies
+            .extend(proposed.map(|it| (it.0, Err(Rejection::Unknown))));
+        let queued = self.queued.drain(..).map(|(sender, _)| sender);
+        let held = self.held.take_all().into_iter().map(|(sender, _)| sender);
+        for sender in queued.chain(held) {
+            out.replies.push((sender, Err(Rejection::NotLeader)));
+        }
+    }
+
+    pub fn deleted(mut self, now: Now, record: &Record, out: &mut RoomOutputs<R>) {
+        for (sender, _) in self.held.take_all() {
+            out.replies.push((sender, Ok(RoomReply::NotFound)));
+        }
+        let info = self.info(now, record);
+        let proposed = self.in_flight.into_iter().flat_map(|it| it.requests);
+        out.replies.extend(
+            proposed
+                .chain(self.queued)
+                .map(|(sender, request)| match request {
+                    Queued::Delete => (sender, Ok(info.clone())),
+                    _ => (sender, Ok(RoomReply::NotFound)),
+                }),
+        );
+    }
+
+    pub fn activity(&self, now_ms: u64, record: &Record) -> Activity {
+        let waiting = self.presence.total();
+        Activity {
+            waiting,
+            absent: record.uncalled() - waiting,
+            evicted: self.evicted,
+            entered: self.entered,
+            gateways: self.health.serving_gateways(now_ms),
+            ..self.last_minute.activity(now_ms)
+        }
+    }
+
+    pub fn info(&self, now: Now, record: &Record) -> RoomReply {
+        RoomReply::Info(record.info(now, self.pacing.calling_per_mille()))
+    }
+
+    fn proposal_due_ms(&self, record: &Record) -> u64 {
+        if self.in_flight.is_some() {
+            u64::MAX
+        } else if self.may_call || self.is_sweep_due || !self.queued.is_empty() {
+            0
+        } else {
+            self.held_due_ms(&record.header().settings)
+        }
+    }
+
+    /// Proposes a command for the queued requests, or replies to them at once if nothing needs to be logged.
+    fn propose(
+        &mut self,
+        now: Now,
+        record: &Record,
+        reservation: &mut Reservation,
+        usable: CommandFormat,
         has_space: bool,
         out: &mut RoomOutputs<R>,
     ) {
@@ -231,7 +367,8 @@ impl<R> Scheduler<R> {
         if requests.iter().any(|it| matches!(it.1, Queued::Delete)) {
             return self.send(now.ms, record, RoomOperation::Delete, requests, out);
         }
-        let mut draft = update::Draft::new(now, record, &requests);
+        let mut draft = update::Draft::new(now, record);
+        let requests = draft.edit(now.unix_ms, requests, usable, out);
         self.pacing.set_rate(now.ms, draft.settings().rate_per_min);
         if has_space {
             self.follow_health(&mut draft);
@@ -266,77 +403,6 @@ impl<R> Scheduler<R> {
         } else {
             self.reply_to_all(now, record, requests, out);
         }
-    }
-
-    pub fn in_flight(&self) -> Option<&RoomCommand> {
-        self.in_flight.as_ref().map(|it| &it.command)
-    }
-
-    /// Applies the update in flight to the record, and replies to the requests that waited for it.
-    pub fn committed(
-        &mut self,
-        now: Now,
-        record: &mut Record,
-        clock_ms: u64,
-        update: &Update,
-        out: &mut RoomOutputs<R>,
-    ) {
-        let in_flight = self.in_flight.take().expect("an update is in flight");
-        let has_new_check = update
-            .settings
-            .as_ref()
-            .is_some_and(|it| it.health_check != record.header().settings.health_check);
-        if has_new_check {
-            self.health.reset(now.ms);
-            self.unchecked_entries = 0;
-        }
-        record.update(clock_ms, update);
-        let until_ms = now.ms + self.limits.first_presence_ms;
-        self.presence
-            .committed(update, record.header().issued, until_ms);
-        self.last_minute.at(now.ms).called += in_flight.calls;
-        self.reply_to_all(now, record, in_flight.requests, out);
-    }
-
-    /// Rejects all pending requests, because this node is no longer the leader.
-    pub fn abort(&mut self, out: &mut RoomOutputs<R>) {
-        let proposed = self.in_flight.take().into_iter().flat_map(|it| it.requests);
-        out.replies
-            .extend(proposed.map(|it| (it.0, Err(Rejection::Unknown))));
-        out.replies.extend(
-            self.queued
-                .drain(..)
-                .map(|it| (it.0, Err(Rejection::NotLeader))),
-        );
-    }
-
-    pub fn deleted(self, now: Now, record: &Record, out: &mut RoomOutputs<R>) {
-        let info = self.info(now, record);
-        let proposed = self.in_flight.into_iter().flat_map(|it| it.requests);
-        out.replies.extend(
-            proposed
-                .chain(self.queued)
-                .map(|(sender, request)| match request {
-                    Queued::Delete => (sender, Ok(info.clone())),
-                    _ => (sender, Ok(RoomReply::NotFound)),
-                }),
-        );
-    }
-
-    pub fn activity(&self, now_ms: u64, record: &Record) -> Activity {
-        let waiting = self.presence.total();
-        Activity {
-            waiting,
-            absent: record.uncalled() - waiting,
-            evicted: self.evicted,
-            entered: self.entered,
-            gateways: self.health.serving_gateways(now_ms),
-            ..self.last_minute.activity(now_ms)
-        }
-    }
-
-    pub fn info(&self, now: Now, record: &Record) -> RoomReply {
-        RoomReply::Info(record.info(now, self.pacing.calling_per_mille()))
     }
 
     fn send(
@@ -396,6 +462,11 @@ impl<R> Scheduler<R> {
         tolerance_ms: u64,
     ) -> RoomReply {
         if self.presence.contains(number) || record.is_uncalled(number) {
+            let draw = &record.header().settings.draw;
+            if draw.is_some_and(|draw| draw.is_pending_for(number)) {
+                let others = self.presence.total().saturating_sub(1) as u32;
+                return RoomReply::Undrawn { number, others };
+            }
             let ahead = self.presence.ahead(number);
             return RoomReply::Waiting { number, ahead };
         }
@@ -430,7 +501,7 @@ impl Queued {
     /// texts take more memory.
     pub fn weight(&self) -> usize {
         match self {
-            Self::Change(_) => 4,
+            Self::Change(_) | Self::Close(_) => 4,
             _ => 1,
         }
     }

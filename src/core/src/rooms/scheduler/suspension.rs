@@ -19,7 +19,9 @@ impl<R> Scheduler<R> {
         outcome: Outcome,
         detail: &str,
     ) {
-        self.health.report(now_ms, connection, outcome, detail);
+        let check = &record.header().settings.health_check;
+        self.health
+            .report(now_ms, connection, check, outcome, detail);
         self.is_sweep_due = true;
         if outcome.failure.is_none() {
             let visitors = std::mem::take(&mut self.unchecked_entries);
@@ -40,9 +42,7 @@ impl<R> Scheduler<R> {
             draft.settings(),
             &draft.record.header().settings.health_check,
         );
-        let suspension = self
-            .health
-            .suspension(draft.now_ms, check, settings.suspension);
+        let suspension = self.health.suspension(check, settings.suspension);
         if suspension != settings.suspension && settings.health_check == *check {
             draft.update.settings = Some(Settings {
                 suspension,

@@ -1,5 +1,6 @@
 //! Forwards the waiting rooms' requests, replies and commands to their checkers.
 
+mod draw;
 mod health;
 mod numbers;
 mod presence;
@@ -41,6 +42,7 @@ impl Rooms {
 
 #[derive(Debug)]
 struct Room {
+    draw: draw::Draw,
     health: health::Health,
     numbers: numbers::Numbers,
     presence: presence::Presence,
@@ -114,7 +116,9 @@ impl Checkers {
             );
         };
         if let RoomRequest::Join { room_id, .. } = arrived.request
-            && let RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. } = *reply
+            && let RoomReply::Waiting { number, .. }
+            | RoomReply::Undrawn { number, .. }
+            | RoomReply::Called { number, .. } = *reply
         {
             let check = self.dropped_writes.joined(room_id, number);
             self.check("dropped writes", check);
@@ -127,6 +131,7 @@ impl Checkers {
                     room.presence.replied(&arrived, reply, now_us),
                 ),
                 ("room numbers", room.numbers.replied(request, reply, now_us)),
+                ("room draw", room.draw.replied(reply)),
                 ("room shares", room.shares.replied(request, reply)),
             ] {
                 self.check(checker, check);
@@ -140,6 +145,7 @@ impl Checkers {
             RoomReply::Info(it) if it.suspension.is_some() => {
                 self.reached("rooms: calls suspended")
             }
+            RoomReply::Undrawn { .. } => self.reached("rooms: numbers in a draw"),
             RoomReply::Full => self.reached("rooms: filled"),
             _ => {}
         }
@@ -189,6 +195,7 @@ impl Checkers {
         let update = match operation {
             RoomOperation::Create(header) => {
                 let room = Room {
+                    draw: draw::Draw::new(&header.settings),
                     rate: rate::Rate::new(header.settings.rate_per_min, ready_us),
                     numbers: numbers::Numbers::new(header.settings),
                     presence: presence::Presence::new(self.now_us),
@@ -205,6 +212,12 @@ impl Checkers {
             RoomOperation::Update(update) => update,
             RoomOperation::Delete => {
                 self.rooms.ids.remove(&name);
+                // The next room with this name may propose the same bytes in the same term.
+                let is_of_room =
+                    |payload: &[u8]| RoomCommand::name_in(payload) == Some(name.as_bytes());
+                self.rooms
+                    .proposed_us
+                    .retain(|(_, payload), _| !is_of_room(payload));
                 return;
             }
             RoomOperation::Page { .. } => panic!("a snapshot's record is in the log"),
@@ -225,15 +238,24 @@ impl Checkers {
                 "room numbers",
                 room.numbers.committed(proposal, clock_ms, &update),
             ),
+            ("room draw", room.draw.committed(&update)),
             ("room health", room.health.committed(proposal, &update)),
             ("room rate", room.rate.committed(proposal, &update)),
             (
                 "room presence",
-                room.presence.committed(proposal, &update, self.now_us),
+                room.presence
+                    .committed(proposal, &update, &room.draw, self.now_us),
             ),
         ];
         room.shares
             .committed(proposal, &room.numbers.settings, &update);
+        if update
+            .calls
+            .numbers()
+            .any(|number| room.draw.place_of(number) != number)
+        {
+            self.reached("rooms: drawn places called");
+        }
         for (checker, check) in checks {
             self.check(checker, check.map_err(|it| format!("{name}: {it}")));
         }

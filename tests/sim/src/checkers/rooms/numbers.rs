@@ -1,9 +1,10 @@
 //! No number is lost, issued twice or called twice. A visitor learns only what has committed, and
-//! gets the same pass throughout its session. An opening ends all sessions, and is never undone.
+//! gets the same pass throughout its session. An opening ends all sessions, and is never undone. Only an
+//! operator ends its close or pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ticketing_core::rooms::{Settings, Update};
+use ticketing_core::rooms::{Closer, Settings, Update};
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
 use super::Proposal;
@@ -62,6 +63,21 @@ impl Numbers {
         }
         if let Some(new) = &update.settings {
             let old = std::mem::replace(&mut self.settings, new.clone());
+            let is_operators = old.title != new.title;
+            let stops = |settings: &Settings| {
+                [
+                    settings.is_paused,
+                    settings.closed_by == Some(Closer::Operator),
+                ]
+            };
+            if !is_operators
+                && stops(&old)
+                    .into_iter()
+                    .zip(stops(new))
+                    .any(|(was, is)| was && !is)
+            {
+                return Err("the operator's close or pause was undone".to_owned());
+            }
             match (old.is_scheduled, new.is_scheduled) {
                 (true, false) if update.ends_sessions.is_none() => {
                     return Err("sessions outlast the opening".to_owned());
@@ -73,12 +89,13 @@ impl Numbers {
             }
         }
         let Settings {
-            is_closed,
+            closed_by,
             is_paused,
             is_scheduled,
             session_s,
             ..
         } = self.settings;
+        let is_closed = closed_by.is_some();
         let is_stopped =
             is_closed || is_paused || is_scheduled || self.settings.suspension.is_some();
         if (is_closed && update.joins > 0) || (is_stopped && !update.calls.is_empty()) {
@@ -139,7 +156,9 @@ impl Numbers {
             }
             (
                 RoomRequest::Join { .. },
-                RoomReply::Waiting { number, .. } | RoomReply::Called { number, .. },
+                RoomReply::Waiting { number, .. }
+                | RoomReply::Undrawn { number, .. }
+                | RoomReply::Called { number, .. },
             ) => *number <= self.issued && self.handed_out.insert(*number),
             (RoomRequest::Poll { number, .. }, RoomReply::Expired) => {
                 !self.live.contains(number)

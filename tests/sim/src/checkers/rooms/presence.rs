@@ -1,4 +1,4 @@
-//! The leader calls the lowest present numbers, skips the absent ones, and calls none without a gateway.
+//! The leader calls the present numbers with the lowest places, skips the absent ones, and calls none without a gateway.
 //! The log soon has each change of presence. A full room gives up only absent numbers, in their order.
 //!
 //! A request takes effect at an unknown time between its arrival and its reply, so a number may be
@@ -11,6 +11,7 @@ use ticketing_core::rooms::Update;
 use ticketing_core::rooms::limits::GATEWAY_SILENCE_MS;
 use ticketing_protocol::extension::{RoomReply, RoomRequest};
 
+use super::draw::Draw;
 use super::{Arrived, Proposal};
 use crate::checkers::Check;
 use crate::host::SocketId;
@@ -109,7 +110,13 @@ impl Presence {
         Ok(())
     }
 
-    pub fn committed(&mut self, proposal: Proposal, update: &Update, now_us: Us) -> Check {
+    pub fn committed(
+        &mut self,
+        proposal: Proposal,
+        update: &Update,
+        draw: &Draw,
+        now_us: Us,
+    ) -> Check {
         let logged = |state| Logged {
             state,
             proposal,
@@ -169,8 +176,9 @@ impl Presence {
             }
             if let Some((skipped, _)) = self
                 .uncalled
-                .range(..called)
-                .find(|it| it.1.is_present(proposal))
+                .iter()
+                .filter(|(_, state)| state.is_present(proposal))
+                .find(|(number, _)| draw.place_of(**number) < draw.place_of(called))
             {
                 return Err(format!(
                     "number {called} was called before {skipped}, which is present"
