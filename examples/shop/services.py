@@ -113,10 +113,10 @@ class Services:
 
     def room_config(self, name: str) -> str:
         """Return a shipped nginx file, and write the files that it includes."""
+        (reservations_port,) = free_ports(1)
         for file in PROXY_FILES.glob("nginx-*.conf"):
-            (self.dir / file.name).write_text(
-                file.read_text().replace(":8226", f":{self.rooms_port}")
-            )
+            text = file.read_text().replace(":8226", f":{self.rooms_port}")
+            (self.dir / file.name).write_text(text.replace(":8227", f":{reservations_port}"))
         site = (PROXY_FILES / name).read_text().replace("/etc/ticketing-proxy", str(self.dir))
         # These shops listen only on loopback, and have no certificate. A real one keeps HTTPS.
         site = re.sub(r"(listen 443|ssl_certificate|access_log /var).*", "", site)

@@ -28,7 +28,10 @@ providers:
   file:
     directory: /etc/ticketing-proxy/traefik
 
-# Serves the page for an outage of the gateways. Traefik finds it in `plugins-local`, below its working directory.
+# Traefik finds these in `plugins-local`, below its working directory.
 experimental:
   localPlugins:
+    # Serves the page for an outage of the gateways.
     unavailable: { moduleName: unavailable }
+    # Bounds the requests that one visitor has open at the shop.
+    bound: { moduleName: bound }

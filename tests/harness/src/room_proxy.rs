@@ -42,6 +42,9 @@ pub const TRUST_CLAIMED_ADDRESS: (&str, &str) = (
     "listen 80; set_real_ip_from 127.0.0.1; real_ip_header X-Forwarded-For;",
 );
 
+/// The requests that the shipped files let one visitor have open at the shop.
+pub const OPEN_REQUESTS_MAX: usize = 10;
+
 /// A proxy's room and upstreams. Paths under `/static/` are exempt from the room.
 pub struct Routes<'a> {
     pub room: &'a str,
@@ -76,7 +79,7 @@ impl RoomProxy {
         fs::write(path("ca.pem"), &pem[0]).expect("copy the certificate");
         fs::write(path("shop.pem"), pem.concat()).expect("copy the certificate and its key");
         std::os::unix::fs::symlink(shipped("rooms/plugins-local"), path("plugins-local"))
-            .expect("link the plugin");
+            .expect("link the plugins");
         let (program, flags, files): (_, _, &[_]) = match kind {
             ProxyKind::Nginx => (
                 "nginx",
@@ -205,6 +208,7 @@ fn localize(file: &str, text: &str, routes: &Routes<'_>, addresses: [SocketAddr;
             &routes.gateways[routes.gateways.len() - 1].to_string(),
         )
         .replace("127.0.0.1:8000", &routes.shop.to_string())
+        .replace("]:8000", &format!("]:{}", routes.shop.port()))
         .replace("127.0.0.1:8227", &internal.to_string())
         .replace("/etc/ticketing-proxy", ".");
     match file {

@@ -1,5 +1,5 @@
-# A shop behind the waiting room "sale". For another room, add a middleware and a router like `shop`, and name
-# that router in each `parentRefs`.
+# A shop behind the waiting room "sale". For another room, copy the middlewares `room-sale` and `bound-sale`. Copy the
+# routers `shop` and `shop-unbounded` too, give them higher priorities, and name them in each `parentRefs`.
 http:
   routers:
     # Numbers and passes from HTTP are void over HTTPS, so redirect first. Behind a load balancer that terminates TLS,
@@ -11,21 +11,26 @@ http:
       service: noop@internal
     shop:
       rule: Host(`shop.example.com`)
-      # To let everybody in, remove room-sale from this list.
+      # To let everybody in, remove room-sale from this list and the next.
+      middlewares: [ticketing-headers, room-sale, bound-sale]
+    # Keeps the room working, without the bound, if Traefik has not found the plugins.
+    shop-unbounded:
+      rule: Host(`shop.example.com`)
+      priority: 1
       middlewares: [ticketing-headers, room-sale]
     # These three run after the room. A shared cache must not store a response with a pass, or others would get it.
     shop-entering:
-      parentRefs: [shop]
+      parentRefs: [shop, shop-unbounded]
       rule: Header(`Ticketing-Room`, `entering`)
       middlewares: [ticketing-drop-link, ticketing-no-store]
       service: shop
     shop-inside:
-      parentRefs: [shop]
+      parentRefs: [shop, shop-unbounded]
       rule: "!Header(`Ticketing-Room`, `entering`)"
       middlewares: [ticketing-drop-link]
       service: shop
     shop-referred:
-      parentRefs: [shop]
+      parentRefs: [shop, shop-unbounded]
       rule: HeaderRegexp(`Referer`, `ticketing(_|%5[Ff])invite`)
       priority: 10000
       middlewares: [ticketing-drop-link, ticketing-drop-referer, ticketing-no-store]
@@ -61,6 +66,10 @@ http:
         trustForwardHeader: true
         # For the redirect of an invitation's link.
         preserveLocationHeader: true
+    # One visitor may have this many requests open at the shop. Its others wait, up to the second number.
+    bound-sale:
+      plugin:
+        bound: { open: 10, waiting: 1000 }
     # If pages on another host call this one as their API, set the room's --cookie-domain, and list this middleware
     # before room-sale. It replies to their CORS preflights, which never have a pass.
     allow-origin:
