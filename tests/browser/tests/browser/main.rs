@@ -5,3 +5,4 @@ mod browser;
 mod dashboard;
 mod docs_site;
 mod waiting_page;
+mod waiting_page_images;

@@ -2,6 +2,7 @@
 
 mod balancer;
 mod logs;
+mod open_requests;
 mod rooms;
 
 use std::fs;
@@ -38,6 +39,17 @@ fn haproxy_without_checks() {
     let config = HAPROXY.replace("default-server check", "default-server no-check");
     assert_ne!(config, *HAPROXY);
     with_pool("haproxy -db -f", &config, restart_under_load);
+}
+
+#[test]
+#[ignore = "needs HAProxy: make proxies"]
+fn haproxy_verifies_the_gateways_name_and_not_the_callers_host() {
+    let default_since_3_3 = "backend gateways\n default-server sni req.hdr(host),field(1,:)\n";
+    let config = HAPROXY.replace("\nbackend gateways\n", &format!("\n{default_since_3_3}"));
+    assert_ne!(config, *HAPROXY);
+    with_pool("haproxy -db -f", &config, |pool| {
+        caller(pool.front)("acquire", json!({"key": "seat", "lease_s": 30}));
+    });
 }
 
 #[test]

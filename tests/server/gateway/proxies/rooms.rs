@@ -12,6 +12,7 @@ use ticketing_harness::{raw, wait_for, wait_until};
 
 use super::balancer::fans_keep_their_order_behind_a_load_balancer;
 use super::logs::no_link_or_cookie_is_logged;
+use super::open_requests::one_pass_cannot_overload_the_shop;
 
 pub(super) const JSON: &str = "Accept: application/json\r\n";
 
@@ -40,7 +41,9 @@ for_each_proxy!(
     each_route_has_its_own_room,
     well_known_files_need_no_pass,
     a_local_gateway_serves_checks_and_invitations,
-    no_link_or_cookie_is_logged
+    no_link_or_cookie_is_logged,
+    one_pass_cannot_overload_the_shop,
+    early_hints_lose_no_header
 );
 
 fn an_open_room_is_invisible(kind: ProxyKind) {
@@ -97,6 +100,47 @@ fn an_open_room_is_invisible(kind: ProxyKind) {
     }
 }
 
+/// Caddy 2.9.1 to 2.11.7 forgets the headers that were set before an interim response.
+fn early_hints_lose_no_header(kind: ProxyKind) {
+    const ORIGIN: &str = "https://www.example.com";
+    let allow_origin = match kind {
+        Nginx => ("#   set $ticketing_allowed", "set $ticketing_allowed"),
+        Caddy => ("#   import ticketing_allow", "import ticketing_allow"),
+        Traefik => (", room-sale", ", allow-origin, room-sale"),
+    };
+    let shop = EchoShop::start();
+    let proxy = shop.proxy(kind, &[allow_origin]);
+    enter(&proxy, "");
+    for path in ["/hints", "/hints/crash", "/crash"] {
+        let mut stream = raw::open(proxy.address).unwrap();
+        let head = format!("Host: 127.0.0.1\r\nOrigin: {ORIGIN}\r\nSec-Fetch-Site: same-site");
+        write!(
+            stream,
+            "GET {path} HTTP/1.1\r\n{head}\r\nConnection: close\r\n\r\n"
+        )
+        .unwrap();
+        let text = io::read_to_string(stream).unwrap();
+        let response = match parse(&text) {
+            hints if hints.status == 103 => parse(&hints.body),
+            response => response,
+        };
+        let has = |name, value| headers(&response, name).contains(&value);
+        assert!(has("cache-control", "no-store"), "{text}");
+        // Caddy 2.6 repeats the cookie after early hints.
+        let cookies = headers(&response, "set-cookie");
+        let pass = cookies
+            .iter()
+            .find(|cookie| cookie.starts_with("ticketing-"));
+        let pass = pass.expect(&text).split(';').next().unwrap();
+        let next = get(&proxy, "/", &format!("Cookie: {pass}\r\n"));
+        assert_eq!(headers(&next, "set-cookie"), ["shop=1"]);
+        if path == "/hints" {
+            assert!(has("set-cookie", "shop=1"), "{text}");
+            assert_eq!(headers(&response, "access-control-allow-origin"), [ORIGIN]);
+        }
+    }
+}
+
 /// A number or a pass from HTTP would be void over HTTPS.
 fn http_is_redirected_before_the_room(kind: ProxyKind) {
     let shop = EchoShop::start();
@@ -123,7 +167,7 @@ fn http_is_redirected_before_the_room(kind: ProxyKind) {
 fn a_local_gateway_serves_checks_and_invitations(kind: ProxyKind) {
     let mut shop = EchoShop::start();
     shop.gateways_used = 1;
-    // An operator may forget to install Traefik's plugin.
+    // An operator may forget to install Traefik's plugins.
     let no_plugin = [("moduleName: unavailable", "moduleName: missing")];
     let proxy = shop.proxy(kind, if kind == Traefik { &no_plugin } else { &[] });
     let (site, url) = (&shop.site, format!("http://{}", proxy.address));
@@ -299,7 +343,7 @@ fn numbers_and_passes_outlast_the_gateways(kind: ProxyKind) {
             ("1;\n    return 401", "1; return 204"),
         ],
         Caddy => &[("import ticketing_room @protected sale", "")],
-        Traefik => &[(", room-sale]", "]")],
+        Traefik => &[(", room-sale", "")],
     };
     for &edit in ways_to_let_everybody_in {
         let response = get(&shop.proxy(kind, &[edit]), "/buy", &forged_visitors(kind));
@@ -358,7 +402,7 @@ fn each_route_has_its_own_room(kind: ProxyKind) {
                 "  routers:",
                 "  routers:\n    vip: { rule: Path(`/vip`), priority: 99, middlewares: [vip] }",
             ),
-            ("parentRefs: [shop]", "parentRefs: [shop, vip]"),
+            ("parentRefs: [shop", "parentRefs: [vip, shop"),
             (
                 "    room-sale:",
                 "    vip: { forwardAuth: { address: 'http://127.0.0.1:8227/rooms/shop/vip' } }\n    room-sale:",
@@ -419,6 +463,27 @@ fn nginx_keeps_the_sites_own_directives_working() {
     );
 }
 
+/// As under HTTP/3, where the host is in `:authority`.
+#[test]
+#[ignore = "needs nginx: make proxies"]
+fn nginx_forwards_the_host_of_a_request_without_a_host_header() {
+    let shop = EchoShop::start();
+    let proxy = shop.proxy(Nginx, &[]);
+    assert!(enter(&proxy, "").body.contains("\nHost: 127.0.0.1\n"));
+    let host = format!("shop.test:{}", proxy.address.port());
+    let post_from = |page: &str| {
+        let mut stream = raw::open(proxy.address).unwrap();
+        let head = format!("POST http://{host}/buy HTTP/1.0\r\nOrigin: http://{page}");
+        write!(stream, "{head}\r\n\r\n").unwrap();
+        parse(&io::read_to_string(stream).unwrap())
+    };
+    let own = post_from(&host);
+    assert!(own.body.contains(&format!("\nHost: {host}\n")), "{own:?}");
+    cookie(&own);
+    // The gateway needs the host to recognize another site's form, which must get no cookie.
+    assert_eq!(headers(&post_from("other.test"), "set-cookie"), ["shop=1"]);
+}
+
 #[test]
 #[ignore = "needs nginx: make proxies"]
 fn nginx_admits_few_of_500_copies_and_keeps_admitting_the_owner() {
@@ -454,7 +519,7 @@ pub(super) fn get(proxy: &RoomProxy, path: &str, headers: &str) -> Response {
     send(proxy, &format!("GET {path}"), headers, 0)
 }
 
-fn send(proxy: &RoomProxy, request: &str, headers: &str, body_bytes: usize) -> Response {
+pub(super) fn send(proxy: &RoomProxy, request: &str, headers: &str, body_bytes: usize) -> Response {
     exchange(
         raw::open(proxy.address).unwrap(),
         request,
@@ -477,7 +542,12 @@ pub(super) fn exchange(
         .write_all((head + &"x".repeat(body_bytes)).as_bytes())
         .unwrap();
     let response = io::read_to_string(stream).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").expect(request);
+    assert!(!response.is_empty(), "no response to {request}");
+    parse(&response)
+}
+
+fn parse(response: &str) -> Response {
+    let (head, body) = response.split_once("\r\n\r\n").expect(response);
     Response {
         status: head.split(' ').nth(1).unwrap().parse().unwrap(),
         head: head.into(),
