@@ -4,6 +4,7 @@ import getpass
 import os
 import shutil
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from urllib.parse import urljoin
@@ -14,6 +15,7 @@ JSON, FORM = "application/json", "application/x-www-form-urlencoded"
 JSON_HOOK, FORM_HOOK = "/?wc-api=wc_stripe", "/wc-api/WC_Gateway_Paypal/"
 PROVIDER = "127.0.0.2"
 ORDER = "rest_route=/shop/order"
+OPEN_REQUESTS_MAX = 10
 CHALLENGE = "/.well-known/acme-challenge/a-B_1"
 EXEMPT_PAGES = [
     "/checkout/order-received/7/?key=wc_order_aB1&utm_nooverride=1",
@@ -34,6 +36,17 @@ add_action('rest_api_init', fn () => register_rest_route('shop', 'order', [
     'methods' => 'GET, POST',
     'permission_callback' => '__return_true',
     'callback' => fn ($request) => 'ordered by ' . $request->get_header('Ticketing-Visitor'),
+]));
+// A slow page, which returns how many requests for it are running.
+add_action('rest_api_init', fn () => register_rest_route('shop', 'slow', [
+    'permission_callback' => '__return_true',
+    'callback' => function () {{
+        $marker = tempnam('{dir}', 'running');
+        usleep(500000);
+        $running = count(glob('{dir}/running*'));
+        unlink($marker);
+        return $running;
+    }},
 ]));
 """
 INSTALL = """const WP_INSTALLING = true;
@@ -74,7 +87,7 @@ class WordPress(Services):
         }.items():
             assert old in site, old
             site = site.replace(old, new)
-        self.start_php(2)
+        self.start_php(2 * OPEN_REQUESTS_MAX)
         self.start_nginx(site)
         self.wait_for(lambda: self.request("GET", "/favicon.ico"))
 
@@ -106,6 +119,14 @@ class WordPressTest(unittest.TestCase):
         for target in ("/wp-json/shop/order", "/", "/index.php", JSON_HOOK):
             response = self.shop.request("POST", target, ORDER, [FORM], self.entry.cookie)
             self.assertEqual(response.text, '"ordered by 1"', target)
+
+    def test_the_excess_requests_of_one_visitor_wait(self):
+        def running(_):
+            return self.shop.request("GET", "/wp-json/shop/slow", cookie=self.entry.cookie).text
+
+        with ThreadPoolExecutor(90) as pool:
+            peak = max(map(int, pool.map(running, range(90))))
+        self.assertIn(peak, range(2, OPEN_REQUESTS_MAX + 1))
 
     def test_webhooks_and_assets_need_no_pass(self):
         self.assertTrue(self.shop.request("POST", JSON_HOOK, "{}", [JSON]).ran_php)
