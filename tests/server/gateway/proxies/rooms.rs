@@ -253,7 +253,9 @@ fn no_forgery_reaches_the_shop(kind: ProxyKind) {
         .map(String::from),
     );
     forgeries.push(number.replace("Cookie", "Ticketing-Set-Cookie"));
-    forgeries.push(format!("Cookie: a={}\r\n", "a".repeat(7_000)).repeat(3));
+    // Recent versions of Caddy refuse more than 16 KiB of headers by themselves.
+    let long_cookies = if kind == Caddy { 2 } else { 3 };
+    forgeries.push(format!("Cookie: a={}\r\n", "a".repeat(7_000)).repeat(long_cookies));
     for at in pass.find('=').unwrap() + 1..pass.trim_end().len() {
         let other = if &pass[at..=at] == "0" { "8" } else { "0" };
         forgeries.push([&pass[..at], other, &pass[at + 1..]].concat());
