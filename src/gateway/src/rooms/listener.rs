@@ -45,6 +45,7 @@ use crate::{Capacity, GatewayAuth, Phase, accept};
 const ROOM: HeaderName = HeaderName::from_static("ticketing-room");
 const VISITOR: HeaderName = HeaderName::from_static("ticketing-visitor");
 const BODY: HeaderName = HeaderName::from_static("ticketing-body");
+const ACCEL_REDIRECT: HeaderName = HeaderName::from_static("x-accel-redirect");
 const TEXT: &str = "text/plain; charset=utf-8";
 const HTML: &str = "text/html; charset=utf-8";
 const UNKNOWN_PATH: &str = "unknown path; the proxy must ask for /rooms/NAME, or nginx for \
@@ -203,8 +204,8 @@ impl Listener {
         let path = request.uri().path();
         let for_nginx = path.strip_prefix("/auth-request/");
         let room = for_nginx.or(path.strip_prefix("/rooms/"));
-        let response = match room.map(|it| Visit::new(it, request.headers(), &self.trusted_proxies))
-        {
+        let visit = room.map(|it| Visit::new(it, request.headers(), &self.trusted_proxies));
+        let mut response = match visit {
             _ if transport == Transport::LacksTls => {
                 self.error(StatusCode::INTERNAL_SERVER_ERROR, NEEDS_TLS)
             }
@@ -236,6 +237,12 @@ impl Listener {
         };
         match for_nginx {
             Some(_) if response.status() != StatusCode::OK => for_auth_request(response),
+            // nginx can bound a visitor's open requests only in a location that runs after this response.
+            Some(_) if request.uri().query() == Some("accel-redirect") => {
+                let location = HeaderValue::from_static("@ticketing_admitted");
+                response.headers_mut().insert(ACCEL_REDIRECT, location);
+                response
+            }
             _ => response,
         }
     }

@@ -150,7 +150,7 @@ fn call_an_api_on_another_host(kind: ProxyKind) {
     let allow = match kind {
         ProxyKind::Nginx => ("#   set $ticketing_allowed", "set $ticketing_allowed"),
         ProxyKind::Caddy => ("#   import", "import"),
-        ProxyKind::Traefik => (", room-sale]", ", allow-origin, room-sale]"),
+        ProxyKind::Traefik => (", room-sale", ", allow-origin, room-sale"),
     };
     let api = visit
         .shop
