@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use super::identity::{self, IDENTITY_FILE, Identity, PENDING_IDENTITY_FILE};
 use super::{CREATING_FILE, DataDir, LOCK_FILE, NewMember, hardstate, retired, versions};
 use crate::error::OpenError;
+use crate::format::CommandFormat;
 use crate::fs::{File, Fs};
 use crate::limits::GAP_INDEXES;
 use crate::raft::{Config, ConfigEntry};
@@ -31,6 +32,8 @@ const MOVED_TO: &str = "moved to cluster ";
 pub struct InitialState {
     /// See [`crate::SnapshotSpec::token_offset`].
     pub token_offset: u64,
+    /// The newest format of the commands in the chunks.
+    pub command_format: CommandFormat,
     /// Each chunk's item count and body.
     pub chunks: Vec<(u32, Vec<u8>)>,
 }

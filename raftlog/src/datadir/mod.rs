@@ -353,13 +353,15 @@ impl DataDir {
             is_awaited: Default::default(),
         };
         begin_log(&spec, identity.first_index, Term(0)).map_err(io_error)?;
+        let mut node_state = NodeState::default();
         if let Some((config, state)) = genesis {
+            node_state.command_format = state.command_format;
             write_genesis_snapshot(fs, &snapshot_dir, identity, config, state).map_err(io_error)?;
         }
         if identity.mode == Mode::Cluster {
             PeersFile::create(fs, dir, identity.cluster_id, identity.node_id).map_err(io_error)?;
         }
-        HardStateStore::create(fs, dir, NodeState::default()).map_err(io_error)?;
+        HardStateStore::create(fs, dir, node_state).map_err(io_error)?;
         fs.write_synced(&dir.join(identity_file), &identity::encode(identity))
             .map_err(io_error)?;
         fs.sync_dir(dir).map_err(io_error)?;

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::founding::InitialState;
+use super::hardstate;
 use super::inspect::check_creatable;
 use super::{CREATING_FILE, DataDir, NewMember, OpenOptions, identity};
 use crate::error::OpenError;
@@ -53,6 +54,7 @@ impl DataDir {
         let (mut genesis, mut state) = (genesis.transpose()?, InitialState::default());
         if let Some(snapshot) = &mut genesis {
             state.token_offset = snapshot.token_offset();
+            state.command_format = hardstate::read_only(fs, from)?.command_format;
             let mut body = Vec::new();
             while let Some(items) = snapshot.next_chunk(&mut body)? {
                 state.chunks.push((items, std::mem::take(&mut body)));

@@ -16,6 +16,7 @@ const OTHER: ClusterId = ClusterId([8; 16]);
 fn state() -> InitialState {
     InitialState {
         token_offset: 77,
+        command_format: crate::CommandFormat::V2,
         chunks: vec![(2, b"first".into()), (3, b"other".into())],
     }
 }
@@ -68,6 +69,7 @@ fn state_of(fs: &Fs, member: &Path) -> Result<InitialState, OpenError> {
     let token_offset = snapshot.token_offset();
     Ok(InitialState {
         token_offset,
+        command_format: opened.store.state().command_format,
         chunks,
     })
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use ticketing_core::channels::admin::AdminResult;
 use ticketing_node::admin::{CommandBody, MemberStatus, NodeStatus};
+use ticketing_raftlog::CommandFormat;
 
 use super::{Endpoint, Nodes, leader_or_any};
 use crate::Failure;
@@ -219,13 +220,12 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
     if let CommandBody::CreateRoom { settings, .. } | CommandBody::ChangeRoom { settings, .. } =
         command
         && settings.draw
-        && status.command_format.is_none()
+        && let Some(name) = older_member(status)
     {
-        return Some(
-            "a draw needs a format that every member must be able to read, but the leader runs an older release \
+        return Some(format!(
+            "a draw needs a format that every member must be able to read, but {name} runs an older release \
              (upgrade it)"
-                .to_owned(),
-        );
+        ));
     }
     let target = status.members.iter().find(|member| match command {
         CommandBody::Transfer { slot } => member.slot == Some(*slot),
@@ -233,6 +233,16 @@ fn obstacle(command: &CommandBody, status: &NodeStatus) -> Option<String> {
         _ => false,
     })?;
     unreachability(target)
+}
+
+/// Names a member that could neither run nor relay a command for a draw.
+fn older_member(status: &NodeStatus) -> Option<String> {
+    if status.command_format.is_none() {
+        return Some("the leader".to_owned());
+    }
+    let is_older =
+        |member: &&MemberStatus| member.readable_format == Some(CommandFormat::V1 as u64);
+    status.members.iter().find(is_older).map(MemberStatus::name)
 }
 
 /// Why the leader does not hear from `target`.

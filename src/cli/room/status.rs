@@ -155,6 +155,7 @@ fn draw_notes(draw: &DrawStatus) -> Vec<String> {
     let mut notes = vec![
         match draw.count {
             None => format!("draw at the opening, among the numbers from {first}"),
+            Some(1) => format!("drawn: only the number {first}"),
             Some(count) => format!("drawn: {count} numbers from {first}"),
         },
         format!("SHA-256 of the seed {}", draw.seed_sha256),

@@ -16,7 +16,9 @@ use crate::limits::SNAPSHOT_LOCKS_PER_CHUNK;
 use crate::locks::{
     Command, CommitTimes, LockTable, Outputs, Proposer, Shape, TableLimits, held_locks, key_hash,
 };
-use crate::rooms::{Now, RoomCommand, RoomLimits, RoomOutputs, RoomTable, commands_in_chunk};
+use crate::rooms::{
+    Now, RoomCommand, RoomLimits, RoomOutputs, RoomTable, commands_in_chunk, format_of_chunk,
+};
 
 /// The tables' clock stands still, so only commit times shorten a lease.
 const NOW: Now = Now { ms: 0, unix_ms: 0 };
@@ -196,6 +198,8 @@ impl Tables {
     fn capture(mut self, token_offset: u64, is_tail_torn: bool) -> SingleState {
         let mut rooms = self.rooms.capture();
         let mut chunks = Vec::from_iter(std::iter::from_fn(|| rooms.next_chunk()));
+        let formats = chunks.iter().map(|(_, body)| format_of_chunk(body));
+        let command_format = formats.max().unwrap_or_default();
         let (mut live_leases, mut has_more) = (0, true);
         self.locks.begin_snapshot(NOW.ms);
         while has_more {
@@ -213,6 +217,7 @@ impl Tables {
         SingleState {
             initial: InitialState {
                 token_offset,
+                command_format,
                 chunks,
             },
             live_leases,

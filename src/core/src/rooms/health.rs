@@ -33,6 +33,8 @@ pub(super) struct Health {
     error: String,
     /// In the sequence of all results that count.
     failures_in_a_row: u32,
+    /// The connection that reported the last of those failures.
+    last_failed: u64,
     verdict: Verdict,
 }
 
@@ -112,7 +114,7 @@ impl Health {
             None => 0,
         };
         let own_failures = checker.failures_in_a_row;
-        self.extend_sequence(now_ms, check, own_failures);
+        self.extend_sequence(now_ms, connection, check, own_failures);
         if outcome.failure.is_some()
             && self
                 .checkers
@@ -175,7 +177,13 @@ impl Health {
     }
 
     /// Adds a result, after which its gateway has `own_failures` in a row.
-    fn extend_sequence(&mut self, now_ms: u64, check: &HealthCheck, own_failures: u32) {
+    fn extend_sequence(
+        &mut self,
+        now_ms: u64,
+        connection: u64,
+        check: &HealthCheck,
+        own_failures: u32,
+    ) {
         if own_failures == 0 {
             self.failures_in_a_row = 0;
             self.verdict = Verdict::Healthy;
@@ -187,10 +195,14 @@ impl Health {
             self.connected(now_ms)
                 .filter(|checker| now_ms <= checker.reported_ms + patience_ms)
         };
-        if own_failures > HEALTH_FAILURES_IGNORED_AFTER && recent().any(Checker::reaches_shop) {
+        // Checks vary in length, so one gateway can fail twice between two successes of another.
+        let is_alone = self.failures_in_a_row > 0 && self.last_failed == connection;
+        let is_ignored = own_failures > HEALTH_FAILURES_IGNORED_AFTER || is_alone;
+        if is_ignored && recent().any(Checker::reaches_shop) {
             return;
         }
         let furthest = recent().filter_map(Checker::failure).max();
+        self.last_failed = connection;
         self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         if (self.failures_in_a_row >= HEALTH_FAILURES || bug::SuspendsAtFirstFailure.injected())
             && let Some(failure) = furthest

@@ -1,6 +1,7 @@
 //! The joins that a quiet room holds until it has a spare call.
 //!
-//! Networks take turns, so that a script's many requests do not keep a crowd behind another address out.
+//! Networks take turns, so that a script's many requests do not keep a crowd behind another address out. All
+//! networks of an IPv6 /48 count as one here.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, VecDeque};
@@ -42,8 +43,11 @@ impl<R> HeldJoins<R> {
         self.len
     }
 
-    pub fn len_of(&self, network: Network) -> usize {
-        self.networks.get(&network).map_or(0, VecDeque::len)
+    /// How many joins take their turns with one from `address`.
+    pub fn len_of(&self, address: IpAddr) -> usize {
+        self.networks
+            .get(&network_of(address))
+            .map_or(0, VecDeque::len)
     }
 
     /// When to call [`Self::take_overdue`], or `None` if no join is held.
@@ -59,7 +63,7 @@ impl<R> HeldJoins<R> {
             until_ms,
         };
         self.networks
-            .entry(address.into())
+            .entry(network_of(address))
             .or_default()
             .push_back(held);
         self.len += 1;
@@ -100,4 +104,9 @@ impl<R> HeldJoins<R> {
     pub fn take_all(&mut self) -> Vec<(R, IpAddr)> {
         self.take_overdue(u64::MAX)
     }
+}
+
+fn network_of(address: IpAddr) -> Network {
+    let network = Network::from(address);
+    network.site().unwrap_or(network)
 }

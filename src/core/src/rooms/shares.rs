@@ -50,10 +50,16 @@ pub(super) struct Shares {
     prune_at_len: usize,
     /// The time and the network of the latest numbers that were issued while the room was quiet, oldest first.
     /// They do not expire while it is busy, or a script would get a second burst just by waiting.
-    quiet_joins: VecDeque<(u64, Network)>,
+    quiet_joins: RecentJoins,
+    /// The same for the requests that get no cookie. Another site's page can make those, so they must not use up the
+    /// visitor's burst.
+    immediate_joins: RecentJoins,
     /// The value of `clock` when the room became busy, or `None` while it is quiet.
     busy_since_clock: Option<u64>,
 }
+
+#[derive(Debug, Default)]
+struct RecentJoins(VecDeque<(u64, Network)>);
 
 /// A network's two token buckets, each stored as the moment when it is full again. The bucket for the share
 /// uses [`Shares::clock`], and the one for floods uses real time.
@@ -87,14 +93,14 @@ impl Shares {
     /// Records the load that a newcomer finds. Call this before [`Self::allows`].
     pub fn observe(&mut self, now_ms: u64, load: Load) {
         if load.is_quiet || self.busy_since_clock.is_none() {
-            let is_old = |join: &mut (u64, Network)| join.0 + QUIET_JOINS_WINDOW_MS <= now_ms;
-            while self.quiet_joins.pop_front_if(is_old).is_some() {}
+            self.quiet_joins.expire(now_ms);
+            self.immediate_joins.expire(now_ms);
         }
         match self.busy_since_clock {
             _ if load.is_quiet => self.busy_since_clock = None,
             None => self.busy_since_clock = Some(self.clock),
             // The queue's movement has paid for all of the quiet numbers.
-            Some(since) if self.clock >= since + BURST_CREDITS_MAX => self.quiet_joins.clear(),
+            Some(since) if self.clock >= since + BURST_CREDITS_MAX => self.quiet_joins.0.clear(),
             Some(_) => {}
         }
     }
@@ -115,11 +121,19 @@ impl Shares {
             if !load.is_quiet {
                 return self.charged(now_ms, level).full_at_clock <= self.clock + burst_credits;
             }
-            let own = self.quiet_joins_of(prefix);
-            let earned = (self.quiet_joins.len() as u64 - own) * u64::from(quiet_share_per_mille);
+            let own = self.quiet_joins.count(prefix);
+            let earned = (self.quiet_joins.0.len() as u64 - own) * u64::from(quiet_share_per_mille);
             (own + 1) * NUMBER_CREDITS <= (burst_credits + earned) * shares
                 || bug::QuietRoomIgnoresBurst.injected()
         }) || bug::IgnoresNetworkShare.injected()
+    }
+
+    /// Whether a number that is called at once, and gives no cookie, is within the network's least burst.
+    pub fn allows_immediate(&self, network: Network) -> bool {
+        levels(network).all(|(prefix, shares)| {
+            self.quiet_joins.count(prefix) + self.immediate_joins.count(prefix)
+                < NETWORK_BURST.start() * shares
+        })
     }
 
     /// Whether another number would exceed [`FLOOD_JOINS_PER_MIN`].
@@ -130,10 +144,11 @@ impl Shares {
 
     /// Remembers a number that was issued while the room was quiet, in case a rush follows.
     pub fn record_quiet_join(&mut self, now_ms: u64, network: Network) {
-        if self.quiet_joins.len() == QUIET_JOINS_TRACKED {
-            self.quiet_joins.pop_front();
-        }
-        self.quiet_joins.push_back((now_ms, network));
+        self.quiet_joins.push(now_ms, network);
+    }
+
+    pub fn record_immediate_join(&mut self, now_ms: u64, network: Network) {
+        self.immediate_joins.push(now_ms, network);
     }
 
     /// Takes the cost of one number from the network's buckets.
@@ -154,7 +169,7 @@ impl Shares {
             let cost = NUMBER_CREDITS / shares;
             // The bucket is at least as empty as if the network had taken its quiet numbers when the rush began.
             let quiet_paid_at_clock =
-                since + BURST_CREDITS_MAX.min(self.quiet_joins_of(prefix) * cost);
+                since + BURST_CREDITS_MAX.min(self.quiet_joins.count(prefix) * cost);
             old.full_at_clock.max(quiet_paid_at_clock).max(self.clock) + cost
         });
         Bucket {
@@ -171,9 +186,23 @@ impl Shares {
             .map_or(0, |bucket| bucket.full_at_us);
         old_us.max(now_ms * 1_000) + MINUTE_US / FLOOD_JOINS_PER_MIN / shares
     }
+}
 
-    fn quiet_joins_of(&self, prefix: Network) -> u64 {
-        let networks = self.quiet_joins.iter().map(|&(_, network)| network);
+impl RecentJoins {
+    fn push(&mut self, now_ms: u64, network: Network) {
+        if self.0.len() == QUIET_JOINS_TRACKED {
+            self.0.pop_front();
+        }
+        self.0.push_back((now_ms, network));
+    }
+
+    fn expire(&mut self, now_ms: u64) {
+        let is_old = |(at_ms, _): &mut (u64, Network)| *at_ms + QUIET_JOINS_WINDOW_MS <= now_ms;
+        while self.0.pop_front_if(is_old).is_some() {}
+    }
+
+    fn count(&self, prefix: Network) -> u64 {
+        let networks = self.0.iter().map(|&(_, network)| network);
         networks
             .filter(|&network| network == prefix || network.site() == Some(prefix))
             .count() as u64

@@ -191,10 +191,10 @@ fn a_network_that_had_a_large_burst_is_not_refused_once_the_room_is_quiet() {
 }
 
 #[test]
-fn a_request_that_cannot_wait_uses_only_spare_calls_and_none_of_the_share() {
+fn a_request_that_cannot_wait_has_a_burst_of_its_own_and_uses_none_of_the_share() {
     let mut cluster = Cluster::new(Settings::new(600));
     let (room_id, address) = (ROOM_ID, ipv4(1));
-    for (is_paused, expected) in [(true, 0), (false, 20)] {
+    for (is_paused, expected) in [(true, 0), (false, 5)] {
         cluster.set_paused(is_paused);
         (0..100).for_each(|_| cluster.send(RoomRequest::TryJoin { room_id, address }));
         cluster.commit();
@@ -235,16 +235,32 @@ fn a_held_join_is_refused_when_its_hold_ends_and_holds_are_bounded() {
 }
 
 #[test]
-fn networks_take_turns_for_the_spare_calls() {
-    let mut cluster = Cluster::new(Settings::new(600));
-    take(&mut cluster, [ipv4(1); 200]);
-    take(&mut cluster, [ipv4(2); 25]);
-    cluster.run_timers(ROOM_JOIN_HOLD_MS);
-    let refused = cluster.status().refused.unwrap().networks;
-    assert_eq!(
-        Vec::from_iter(refused.iter().map(|entry| &*entry.network)),
-        ["0.0.0.1"]
-    );
+fn no_script_keeps_the_spare_calls_from_a_crowd_behind_another_address() {
+    type Request = fn(u16) -> RoomRequest<&'static str>;
+    let scripts: [Request; 3] = [
+        |_| JOIN,
+        |request| join_from(ipv6(0, request % 200, 0)),
+        |_| RoomRequest::TryJoin {
+            room_id: ROOM_ID,
+            address: ipv4(1),
+        },
+    ];
+    for script in scripts {
+        let mut cluster = Cluster::new(Settings::new(600));
+        for step in 0..500 {
+            (0..10).for_each(|request| cluster.send(script(10 * step + request)));
+            if step == 150 {
+                (0..25).for_each(|_| cluster.send(join_from(ipv4(2))));
+            }
+            cluster.run_timers(20);
+            let refused = cluster.status().refused.unwrap().networks;
+            assert!(
+                refused.iter().all(|entry| entry.network != "0.0.0.2"),
+                "{:?}",
+                script(0)
+            );
+        }
+    }
 }
 
 #[test]

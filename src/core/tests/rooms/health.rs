@@ -95,6 +95,20 @@ fn a_gateway_that_never_reports_does_not_delay_a_suspension() {
 }
 
 #[test]
+fn a_blind_gateway_that_fails_twice_between_two_successes_suspends_nothing() {
+    let mut cluster = busy(60);
+    let check_id = cluster.info().health_check_id;
+    for (connection, failure) in
+        [(1, None), (2, Some(Unreachable)), (2, Some(Unreachable))].repeat(10)
+    {
+        cluster.connection = connection;
+        cluster.skip(1_000);
+        cluster.call(result(check_id, failure));
+        assert_eq!(cluster.status().state, "open");
+    }
+}
+
+#[test]
 fn several_blind_gateways_are_ignored_after_ten_failures_each() {
     let (mut cluster, blind) = (busy(60), Some(Unreachable));
     assert_eq!(cluster.check(10, &[None, blind, blind]), "suspended");

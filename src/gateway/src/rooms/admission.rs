@@ -24,7 +24,7 @@ use super::passes::PassLimiter;
 use super::polls::RecentPolls;
 use super::request::Visit;
 use super::room::Room;
-use super::visitor::{Bearer, InvalidInvitation, Pass, Place, Visitor};
+use super::visitor::{Bearer, Expired, InvalidInvitation, Pass, Place, Visitor};
 use crate::{Capacity, Phase};
 
 pub(super) struct Admission {
@@ -242,8 +242,15 @@ impl Admission {
                 (Notice::unavailable(room, cookies.first().copied()), None)
             }
         };
-        notice.invitation =
-            cookie::read_invitation_notice(context.visit.cookies()).map(InvalidInvitation::name);
+        // An invited visitor has had a link that works, so a mistyped one no longer matters.
+        let is_outdated = |reason| {
+            reason == InvalidInvitation::Damaged && notice.expired == Some(Expired::InvitedSession)
+        };
+        let invitation = context
+            .visit
+            .invalid_invitation()
+            .filter(|&reason| !is_outdated(reason));
+        notice.invitation = invitation.map(InvalidInvitation::name);
         let set_cookie = place.and_then(|it| context.set_cookie(Visitor::Waiting(it)));
         Some(Decision::Wait { notice, set_cookie })
     }
@@ -428,6 +435,9 @@ impl Standing {
             |number, ahead| Place::new(number, visit.source.address.into(), room.clock_s(), ahead);
         match *reply {
             RoomReply::Waiting { number, ahead } => match polled {
+                Some(place) if room.may_lack_position(place) => {
+                    Self::Waiting(place.starting_at(ahead))
+                }
                 Some(place) => Self::Waiting(place.moved_to(ahead)),
                 None => Self::Joined {
                     place: joined(number, ahead),

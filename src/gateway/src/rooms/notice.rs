@@ -194,14 +194,8 @@ impl Notice {
     /// The notice during an outage or an overload. A waiting visitor sees the last known position. The next
     /// poll comes soon, so that it can reach a working gateway before the number becomes absent.
     pub fn unavailable(room: &Room, visitor: Option<Visitor>) -> Self {
-        let is_in_draw = |place: Place| {
-            room.info
-                .draw
-                .is_some_and(|draw| draw.includes(place.number))
-        };
         match visitor {
-            // This visitor has not learned its place yet.
-            Some(Visitor::Waiting(place)) if place.position_max == 0 && is_in_draw(place) => Self {
+            Some(Visitor::Waiting(place)) if room.may_lack_position(place) => Self {
                 number: Some(place.number),
                 ..Self::new(State::Unavailable, Some(room))
             },

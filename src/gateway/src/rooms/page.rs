@@ -1,5 +1,6 @@
 //! Renders the waiting page, from the built-in template or the operator's.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -169,6 +170,19 @@ impl Template {
         Ok(self)
     }
 
+    /// The operator's message. Without one, it explains a draw in a template that does not do so itself.
+    fn message<'a>(&self, notice: &'a Notice) -> Cow<'a, str> {
+        match &notice.draw {
+            Some(draw) if !self.knows_draws && draw.seed.is_none() && notice.message.is_empty() => format!(
+                "Places in the queue are drawn at random at the opening, so coming earlier gains nothing. The \
+                 SHA-256 of the draw's seed is {}.",
+                draw.seed_sha256
+            )
+            .into(),
+            _ => notice.message.as_str().into(),
+        }
+    }
+
     /// Whether a notice without a position renders, and prints no `none` where the position would be.
     fn omits_position(&self, request: PageRequest<'_>, notice: &Notice) -> bool {
         let with_position = Notice {
@@ -205,7 +219,7 @@ impl Template {
             opens_in_s => notice.opens_in_s,
             draw => notice.draw,
             title => notice.title,
-            message => notice.message,
+            message => self.message(notice),
         };
         let page = self
             .environment
@@ -344,7 +358,7 @@ mod tests {
     #[test]
     fn a_template_without_the_draw_is_shown_before_it_unless_it_needs_a_position() {
         let undrawn = examples_without_position()
-            .find(|notice| notice.state == State::Scheduled)
+            .find(|notice| notice.state == State::Scheduled && notice.message.is_empty())
             .unwrap();
         for (source, is_shown) in [
             ("{% if number %}{{ position + 1 }}{% endif %}", true),
@@ -361,11 +375,14 @@ mod tests {
                 false,
             ),
         ] {
-            let template = load(&format!("{{{{ polling }}}}Our page {source}")).unwrap();
+            let template = load(&format!(
+                "{{{{ polling }}}}Our page {source}{{{{ message }}}}"
+            ))
+            .unwrap();
             let page = WaitingPage(Some((PathBuf::new(), template)))
                 .render(PageRequest::default(), &undrawn);
             assert_eq!(page.contains("Our page"), is_shown, "{source}");
-            assert_eq!(page.contains("drawn at random"), !is_shown, "{source}");
+            assert!(page.contains("drawn at random"), "{source}");
         }
         let error =
             load("{{ polling }}{% if draw and number %}{{ position + 1 }}{% endif %}").err();

@@ -14,6 +14,7 @@ use ticketing_protocol::extension::{RoomInfo, is_valid_room_name};
 use super::api::INVALID_NAME;
 use super::cookie::{self, Scope};
 use super::forwarded::Source;
+use super::visitor::InvalidInvitation;
 
 /// Marks the requests of a [`super::fetch::Fetcher`], which take no number.
 pub(super) const CHECK_HEADER: &str = "ticketing-check";
@@ -158,6 +159,23 @@ impl<'a> Visit<'a> {
         let token = value.split(|it: char| !it.is_alphanumeric()).next()?;
         let separator = if others.is_empty() { "" } else { "?" };
         Some((token, format!("./{segment}{separator}{}", others.join("&"))))
+    }
+
+    /// Why the visitor's link gave no pass, if it has recently opened such a link.
+    pub fn invalid_invitation(&self) -> Option<InvalidInvitation> {
+        // `invitation` finds no token in a link that a mail client has percent-encoded.
+        let spellings = [
+            Invitation::PARAMETER,
+            "ticketing%5Finvite",
+            "ticketing%5finvite",
+        ];
+        match self
+            .uri()
+            .is_some_and(|uri| spellings.iter().any(|name| uri.contains(name)))
+        {
+            true => Some(InvalidInvitation::Damaged),
+            false => cookie::read_invitation_notice(self.cookies()),
+        }
     }
 
     /// The primary subtag of the preferred language, such as `de`. May be empty.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::cookie::Signer;
 use super::limits::{HEALTH_PASS_MARGIN_S, LEADER_SILENCE_MAX, RENEWALS_PER_SESSION};
 use super::refusals::RecentRefusals;
-use super::visitor::{Bearer, InvalidInvitation, Pass};
+use super::visitor::{Bearer, InvalidInvitation, Pass, Place};
 
 /// A room as the leader described it in the reply to one heartbeat.
 pub(super) struct Room {
@@ -41,6 +41,15 @@ impl Room {
 
     pub fn is_leader_silent(&self) -> bool {
         self.received_at.elapsed() > LEADER_SILENCE_MAX
+    }
+
+    /// Whether the cookie may date from before the number's draw, so that its position of 0 means nothing.
+    pub fn may_lack_position(&self, place: Place) -> bool {
+        place.position_max == 0
+            && self
+                .info
+                .draw
+                .is_some_and(|draw| draw.includes(place.number))
     }
 
     pub fn accepts_pass(&self, pass: &Pass) -> bool {

@@ -133,6 +133,15 @@ impl Place {
         }
     }
 
+    /// Sets the first position of a number that had none before its draw.
+    pub(super) fn starting_at(self, ahead: u32) -> Self {
+        Self {
+            position: ahead,
+            position_max: ahead,
+            ..self
+        }
+    }
+
     pub(super) fn into_pass(self, ends_s: u32, generation: u32) -> Pass {
         let Self {
             number,

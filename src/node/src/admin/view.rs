@@ -11,7 +11,7 @@ use ticketing_core::channels::messages::{FromReplica, ToReplica, ToShard};
 use ticketing_core::metrics::cluster_view::{ClusterState, ClusterView, Difference};
 use ticketing_core::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use ticketing_core::metrics::health::{Health, Problem};
-use ticketing_raftlog::{Durability, NodeId};
+use ticketing_raftlog::{CommandFormat, Durability, NodeId};
 use ticketing_security::certificate::Expiry;
 
 use crate::config::Placement;
@@ -188,6 +188,9 @@ pub struct MemberStatus {
     pub address: Option<String>,
     /// `None` while it is disconnected.
     pub version: Option<String>,
+    /// The newest format of commands that it could read when it last connected to the reporting node.
+    #[serde(default)]
+    pub readable_format: Option<u64>,
 }
 
 impl NodeStatus {
@@ -399,6 +402,7 @@ impl NodeView {
             last_error: None,
             address: None,
             version: Some(ticketing_console::version::get().to_owned()),
+            readable_format: Some(CommandFormat::NEWEST as u64),
         };
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
         let members = match &state {
@@ -429,6 +433,7 @@ impl NodeView {
                         last_error: member.last_error.clone(),
                         address: member.address.clone(),
                         version: member.version.clone(),
+                        readable_format: member.command_format.map(|format| format as u64),
                         ..of_self(&own)
                     }
                 })

@@ -70,9 +70,7 @@ fn visitors_get_their_drawn_positions_also_after_a_restart_and_the_seed_is_secre
             let notice = wait_for("the position", || {
                 Some(visitor.poll(&gateway).json()).filter(has_drawn)
             });
-            // The page hides a rise of up to two visitors.
-            let ahead = shuffle.place_of(number) - 1;
-            assert_eq!(notice["position"], if ahead > 2 { ahead } else { 0 });
+            assert_eq!(notice["position"], shuffle.place_of(number) - 1);
         }
         server.kill();
         server.restart();

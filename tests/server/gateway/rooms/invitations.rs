@@ -94,6 +94,14 @@ fn each_link_is_one_visitor_until_it_is_voided() {
         );
     }
 
+    let mangled = format!(
+        "{JSON}x-forwarded-for: 10.3.0.1\r\nx-forwarded-uri: /tour%3Fticketing%5Finvite=0\r\n"
+    );
+    assert_eq!(
+        ask(&gateway, "/rooms/sale", &mangled).json()["invitation"],
+        "damaged"
+    );
+
     let audit = std::fs::read_to_string(server.data_dir().join("audit.jsonl")).unwrap();
     let signature = &links[0][links[0].len() - 36..][..32];
     assert!(

@@ -19,7 +19,7 @@ use crate::rooms::types::{Rejection, RoomOutputs, RoomResult};
 enum Claim {
     /// Its network's burst or share. Beyond the burst, a quiet room holds the join.
     New,
-    /// The same, but only if the number is called at once. It uses none of the share.
+    /// Its network's burst or a spare call, but only if the number is called at once. It uses none of the share.
     Immediate,
     /// It was held, and the room has a spare call.
     Spare,
@@ -177,7 +177,11 @@ impl<R> Scheduler<R> {
             let is_allowed = match claim {
                 Claim::New => self.shares.allows(now_ms, network, load, 0),
                 Claim::Overdue => self.shares.allows(now_ms, network, load, share_per_mille),
-                Claim::Immediate | Claim::Spare => true,
+                Claim::Immediate => {
+                    self.shares.allows_immediate(network)
+                        || self.held.len() == 0 && self.has_spare_call(draft)
+                }
+                Claim::Spare => true,
             };
             if !is_allowed && claim == Claim::New && load.is_quiet && self.can_hold(address) {
                 return Outcome::Held;
@@ -195,7 +199,9 @@ impl<R> Scheduler<R> {
         }
         if !load.is_quiet {
             self.shares.issued(share_per_mille);
-        } else if !is_exempt && claim != Claim::Immediate {
+        } else if !is_exempt && claim == Claim::Immediate {
+            self.shares.record_immediate_join(now_ms, network);
+        } else if !is_exempt {
             self.shares.record_quiet_join(now_ms, network);
         }
         draft.update.joins += 1;
@@ -218,7 +224,7 @@ impl<R> Scheduler<R> {
     fn can_hold(&self, address: IpAddr) -> bool {
         let reachable = self.pacing.calls_in(ROOM_JOIN_HOLD_MS + BURST_MS);
         self.held.len() < HELD_JOINS_MAX.min(self.limits.queued_requests / 4)
-            && (self.held.len_of(address.into()) as u64) < reachable
+            && (self.held.len_of(address) as u64) < reachable
     }
 
     /// Makes space for one number. A full room retires the next number in `evictable`.
