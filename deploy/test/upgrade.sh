@@ -77,6 +77,6 @@ expect_output 'nothing to change'
 begin_case 'make rollback is refused once a room has a draw'
 expect_exit 0 operate upgrade
 room set --opens-at 2099-01-01T00:00:00Z --draw
-expect_exit 1 operate rollback
+expect_exit 2 operate rollback
 expect_output 'format version 3 is not supported'
 expect_deployed "$BINARY"
