@@ -15,7 +15,6 @@ import requests
 import schemathesis
 
 GUIDE = Path(__file__).parents[3] / "docs/guide/gateway.md"
-PUBLISHED = Path(__file__).parents[3] / "docs/reference/openapi.json"
 
 
 @pytest.fixture(scope="module")
@@ -64,11 +63,6 @@ def after_call(context, case, response):
     if case.path == "/v1/acquire" and response.status_code == 200:
         body = {"key": case.body.get("key"), "keys": case.body.get("keys"), "token": response.json()["token"]}
         requests.post(response.request.url.replace("acquire", "release"), json=body, timeout=60).raise_for_status()
-
-
-def test_published_document_is_up_to_date(url):
-    served = requests.get(f"{url}/openapi.json", timeout=60).json()
-    assert json.loads(PUBLISHED.read_text()) == served, f"save a gateway's /openapi.json as {PUBLISHED}"
 
 
 def test_requests_and_responses_match_the_document(url, tmp_path):

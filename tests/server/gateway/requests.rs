@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use ticketing_gateway::limits::{BODY_BYTES_MAX, HEAD_BYTES_MAX};
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::gateway::post;
@@ -198,6 +198,16 @@ fn requests_are_bounded() {
     stalled
         .response()
         .assert_problem(400, "invalid", "Content-Length");
+}
+
+#[test]
+fn published_openapi_document_is_up_to_date() {
+    let (_server, gateway) = start(&[]);
+    let published = include_str!("../../../docs/reference/openapi.json");
+    assert!(
+        gateway.get("/openapi.json").json() == serde_json::from_str::<Value>(published).unwrap(),
+        "save a gateway's /openapi.json as docs/reference/openapi.json"
+    );
 }
 
 #[test]
