@@ -150,10 +150,12 @@ impl Health {
     }
 
     /// Whether other gateways should run the check too, because none of those that serve this room can reach
-    /// the shop.
+    /// the shop. A firewall may drop or refuse one gateway's requests, so only a 2xx response shows that it can.
     pub fn needs_assistance(&self, now_ms: u64) -> bool {
+        use HealthFailure::{Error, Timeout, Unreachable};
         self.connected(now_ms)
-            .all(|it| !it.serves_visitors || it.failure() == Some(HealthFailure::Unreachable))
+            .filter(|checker| checker.serves_visitors)
+            .all(|checker| matches!(checker.failure(), Some(Unreachable | Error | Timeout)))
     }
 
     pub fn serving_gateways(&self, now_ms: u64) -> usize {

@@ -234,7 +234,9 @@ fn other_gateways_assist_only_if_needed_and_start_no_calls() {
     let is_listed = |it: &Cluster| it.leader.discover(it.now.ms, 0) == Ok(Some(ROOM));
     for (result, expected) in [
         (Some(Unreachable), true),
-        (Some(Timeout), false),
+        (Some(Error), true),
+        (Some(Timeout), true),
+        (Some(TextMissing), false),
         (None, false),
     ] {
         cluster.check(1, &[result]);
@@ -245,4 +247,20 @@ fn other_gateways_assist_only_if_needed_and_start_no_calls() {
     let check_id = info_of(cluster.call(RoomRequest::Assist)).health_check_id;
     cluster.call(result(check_id, None));
     assert!(is_listed(&cluster) && cluster.status().called == called);
+}
+
+#[test]
+fn the_only_serving_gateway_does_not_suspend_a_shop_that_another_reaches() {
+    for failure in [Unreachable, Error, Timeout] {
+        let mut cluster = busy(600);
+        for _ in 0..30 {
+            assert_eq!(cluster.check(1, &[Some(failure)]), "open", "{failure:?}");
+            if cluster.leader.discover(cluster.now.ms, 0) == Ok(Some(ROOM)) {
+                cluster.connection = 2;
+                let check_id = info_of(cluster.call(RoomRequest::Assist)).health_check_id;
+                cluster.call(result(check_id, None));
+                cluster.connection = 1;
+            }
+        }
+    }
 }
