@@ -3,6 +3,7 @@
 import getpass
 import os
 import shutil
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -127,6 +128,17 @@ class WordPressTest(unittest.TestCase):
         with ThreadPoolExecutor(90) as pool:
             peak = max(map(int, pool.map(running, range(90))))
         self.assertIn(peak, range(2, OPEN_REQUESTS_MAX + 1))
+
+    def test_aborted_requests_keep_their_slots(self):
+        peak = 0
+        for _ in range(90):
+            with closing(HTTPConnection("127.0.0.1", self.shop.port, TIMEOUT_S)) as connection:
+                connection.request(
+                    "GET", "/wp-json/shop/slow", headers={"Cookie": self.entry.cookie}
+                )
+                time.sleep(0.02)
+            peak = max(peak, len(list(self.shop.dir.glob("running*"))))
+        self.assertIn(peak, range(1, OPEN_REQUESTS_MAX + 1))
 
     def test_webhooks_and_assets_need_no_pass(self):
         self.assertTrue(self.shop.request("POST", JSON_HOOK, "{}", [JSON]).ran_php)
