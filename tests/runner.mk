@@ -71,7 +71,7 @@ run = sync --file-system '$(logs)'; unset ONLY SKIP TIER MAKEFLAGS MAKEOVERRIDES
 	elif note=$$(grep -aoPm 1 '(^|\.\.\. )skipped: \K.*' '$(logs)/$1.log'); then result=skipped; else result=passed; fi
 
 # The logs are long, and a CI service may keep only the end of the output.
-failure_lines := FAILED|panicked at|^error
+failure_lines := FAILED|panicked at|^error|^make.*\*\*\*
 print_failures = for name in $$(awk '$$2 == "FAILED" { print $$1 }' $(summary)); do printf '\nFirst errors of %s\n' $$name; \
 	grep -aE --max-count 3 --after-context 8 '$(failure_lines)' '$(logs)'/$$name.log || true; done
 
