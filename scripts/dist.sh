@@ -266,16 +266,18 @@ build_python() {
 
 build_rust() {
 	cargo package --quiet --manifest-path "$source/Cargo.toml" --target-dir . --allow-dirty --no-verify --exclude-lockfile \
-		--package ticketing-protocol --package ticketing-client
+		--package ticketing-protocol --package ticketing-input --package ticketing-client
 	for crate in package/*.crate; do tar -xf "$crate"; done
-	# The protocol crate is not on crates.io, where anyone could register its name.
-	sed -i "/^\[dependencies.ticketing-protocol\]/a path = \"../ticketing-protocol-$version\"" ticketing-client-*/Cargo.toml
+	# Our crates are not on crates.io, where anyone could register their names.
+	for crate in ticketing-{input,protocol}; do
+		sed -i "/^\[dependencies.$crate\]/a path = \"../$crate-$version\"" ticketing-*/Cargo.toml
+	done
 	# In a user's workspace the crates become members, but their tests need this repository.
 	rm -r ticketing-*/tests
 	sed -i -e '/^\[\(\[test\|dev-dependencies\)/,/^$/d' -e '/^\[lib\]/a test = false\ndoctest = false\nbench = false' \
 		ticketing-*/Cargo.toml
 	for crate in ticketing-*; do detach_docs "$crate"; done
-	pack "ticketing-client-rust-$version.tar.gz" ticketing-{client,protocol}-"$version"
+	pack "ticketing-client-rust-$version.tar.gz" ticketing-{client,input,protocol}-"$version"
 }
 
 build_typescript() {

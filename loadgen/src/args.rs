@@ -3,11 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::merge::REPORT_MIB_MAX;
 use clap::builder::TypedValueParser as _;
 use clap::{Args, Parser, Subcommand};
 use ticketing_client::MaxHolders;
-use ticketing_console::args::values::{self, MILLISECONDS, SECONDS, duration, number, whole};
+use ticketing_console::args::values::{
+    self, List, MILLISECONDS, SECONDS, duration, items, list, number, whole,
+};
 use ticketing_console::args::{Man, Servers, json_flag, output_file};
+use ticketing_input::file::read_up_to;
 
 use crate::chaos::Fault;
 use crate::sale::{Inventory, Seating};
@@ -361,12 +365,11 @@ pub struct Common {
     #[arg(
         long,
         value_name = "PID",
-        value_delimiter = ',',
-        value_parser = number(1..=i32::MAX as u32),
+        value_parser = list(number(1..=i32::MAX as u32)),
         requires = "chaos",
         conflicts_with = "local_cluster"
     )]
-    pub pids: Vec<u32>,
+    pub pids: Vec<List<u32>>,
     /// Fail if any key has waiters but no holder for longer than this; a number means milliseconds.
     #[arg(long, value_name = "DURATION", visible_alias = "gap-at-most", value_parser = whole(0..=86_400_000, MILLISECONDS))]
     pub stall_at_most: Option<u64>,
@@ -396,7 +399,7 @@ impl Common {
         }
         match self.chaos.filter(|_| self.local_cluster.is_none()) {
             Some(Fault::Transfer) => Err("--chaos transfer requires --local-cluster".to_owned()),
-            Some(_) if self.pids.len() != nodes => Err(format!(
+            Some(_) if items(&self.pids).len() != nodes => Err(format!(
                 "--chaos requires --local-cluster, or --pids with the process IDs of all {nodes} \
                  nodes in slot order"
             )),
@@ -424,7 +427,10 @@ fn check_keys(prefix: &str, hold: Duration, lease: Duration) -> Result<(), Strin
 /// input.
 pub fn merged_file(text: &str) -> Result<PathBuf, String> {
     let path = output_file(text)?;
-    let bytes = path.is_file().then(|| std::fs::read(&path).ok()).flatten();
+    let bytes = path
+        .is_file()
+        .then(|| read_up_to(&path, REPORT_MIB_MAX).ok())
+        .flatten();
     let report = bytes.and_then(|it| serde_json::from_slice::<serde_json::Value>(&it).ok());
     match report.and_then(|it| Some(it["commands"].as_array()?.len())) {
         Some(1) => Err(

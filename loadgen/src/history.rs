@@ -7,6 +7,7 @@ use std::sync::Mutex;
 
 use serde::{Deserialize, Serialize};
 use ticketing_client::MaxHolders;
+use ticketing_input::file::MIB_MAX;
 
 use crate::engine::Op;
 use crate::locked;
@@ -129,9 +130,14 @@ impl Writer {
 pub fn read(path: &Path, grants_max: usize) -> io::Result<(Header, Vec<Holding>)> {
     let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut file = BufReader::new(File::open(path)?);
-    let mut line = String::new();
-    file.read_line(&mut line)?;
-    let header: Header = serde_json::from_str(&line)
+    let mut line = Vec::new();
+    let bytes_max = MIB_MAX << 20;
+    if file.by_ref().take(bytes_max).read_until(b'\n', &mut line)? as u64 == bytes_max {
+        let reason =
+            format!("not a loadgen history: the header exceeds the limit of {MIB_MAX} MiB");
+        return Err(invalid(reason));
+    }
+    let header: Header = serde_json::from_slice(&line)
         .map_err(|error| invalid(format!("not a loadgen history: {error}")))?;
     if header.version != VERSION {
         let reason = format!(

@@ -163,7 +163,7 @@ async fn run_against_target(
         nodes: target.addresses.len(),
         ..Service::default()
     };
-    let mut pids = common.pids.clone();
+    let mut pids = ticketing_console::args::values::items(&common.pids);
     let mut transfer = None;
     let cluster = match &common.local_cluster {
         None => None,

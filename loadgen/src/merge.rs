@@ -3,11 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use ticketing_input::file;
 
 use crate::checker::cross_process::{self, ProcessHistory};
 use crate::history;
 use crate::report::{Report, VERSION};
 use crate::verdict::Verdict;
+
+/// The largest JSON report that is read.
+pub(crate) const REPORT_MIB_MAX: u64 = 64;
 
 /// Limit on the total grants in all histories, which take about 60 bytes of memory each.
 pub const GRANTS_MAX: usize = 50_000_000;
@@ -88,12 +92,14 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
         let message = ticketing_console::redact::serde_message(&error.to_string());
         with_path(&format!("not a JSON report of loadgen: {message}"))
     };
-    let text = std::fs::read_to_string(path).map_err(|error| with_path(&error.to_string()))?;
+    let unreadable = |error: std::io::Error| with_path(&error.to_string());
+    let bytes = file::read_up_to(path, REPORT_MIB_MAX).map_err(unreadable)?;
+    let text = file::decode(&bytes).map_err(unreadable)?;
     let Head {
         version,
         scenario,
         failures,
-    } = serde_json::from_str(&text).map_err(malformed)?;
+    } = serde_json::from_str(text).map_err(malformed)?;
     if scenario.as_deref() == Some(crate::room::SCENARIO) {
         return Err(with_path("waiting rooms cannot be merged"));
     }
@@ -107,7 +113,7 @@ fn read(path: &Path) -> Result<(Report, Vec<String>), String> {
         }
         _ => {}
     }
-    let report: Report = serde_json::from_str(&text).map_err(malformed)?;
+    let report: Report = serde_json::from_str(text).map_err(malformed)?;
     if !report.timeline.is_valid() {
         return Err(with_path("invalid timeline step"));
     }

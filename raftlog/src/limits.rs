@@ -16,6 +16,9 @@ pub const MIN_SEGMENT_BYTES: u32 = 64 << 10;
 /// Maximum segment file size. Offsets are 32 bits wide.
 pub const MAX_SEGMENT_BYTES: u32 = 1 << 30;
 
+/// Maximum size of a file that is read whole, such as the identity or the peers file.
+pub const SMALL_FILE_MIB_MAX: u64 = 64;
+
 /// Maximum size of a batch on disk, including padding. A batch must also fit in one segment.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
 

@@ -9,6 +9,7 @@ use std::sync::mpsc;
 
 pub(super) use endpoint::Endpoint;
 pub(super) use execute::{POLL_INTERVAL, execute, unreachability};
+use ticketing_console::args::values::{List, items, list};
 use ticketing_core::address::{Address, Host};
 use ticketing_deploy::STARTED_CONFIG;
 use ticketing_node::admin::NodeStatus;
@@ -35,8 +36,8 @@ pub(super) struct Nodes {
     #[arg(long, value_name = "DIR")]
     pub(super) dir: Option<PathBuf>,
     /// Comma-separated admin addresses. The token is TICKETING_ADMIN_TOKEN, or TICKETING_READ_TOKEN.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    admin: Vec<Address>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = list(str::parse::<Address>))]
+    admin: Vec<List<Address>>,
 }
 
 impl Nodes {
@@ -63,7 +64,7 @@ impl Nodes {
 
     /// Without flags, selects the local node: the one with the `deployed` config, if that exists.
     fn access(&self, deployed: &Path) -> Result<Vec<AdminAccess>, Failure> {
-        let nodes = match (&self.config, &self.admin[..]) {
+        let nodes = match (&self.config, &items(&self.admin)[..]) {
             (Some(path), _) => vec![AdminAccess::from_file(node_config(path)?)],
             (None, []) if !files::is_deleted(deployed) => vec![AdminAccess::from_file(deployed)],
             (None, []) => vec![AdminAccess::new(DEFAULT_ADDRESS)],

@@ -8,7 +8,7 @@ use clap::builder::TypedValueParser;
 use file::ClusterFile;
 use inherited::Inherited;
 use node_dir::{CONFIG_FILE, NodeDir, TOKENS, make_secret_dir, print_start_commands};
-use ticketing_console::args::values::number;
+use ticketing_console::args::values::{List, items, list, number};
 use ticketing_console::overrides::overridable;
 use ticketing_core::address::{Address, Host};
 use ticketing_node::config::AdminAccess;
@@ -65,8 +65,8 @@ pub(super) struct Init {
     from: Option<PathBuf>,
     /// Each node's host name or IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
     /// port numbers].
-    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable)]
-    hosts: Vec<Host>,
+    #[arg(long, value_name = "HOST", value_parser = list(Host::dialable))]
+    hosts: Vec<List<Host>>,
     /// Port for client connections.
     #[arg(long, value_name = "PORT", default_value_t = 5225, value_parser = first_port())]
     client_port: u16,
@@ -152,10 +152,11 @@ pub(super) fn admin_access(dir: &Path) -> Result<(String, Vec<AdminAccess>), Fai
 
 fn init(args: &Init) -> Result<(), Failure> {
     let nodes = args.nodes;
-    if !args.hosts.is_empty() && args.hosts.len() != nodes {
+    let hosts = items(&args.hosts);
+    if !hosts.is_empty() && hosts.len() != nodes {
         return Err(Failure::bad_usage(format!(
             "--hosts has {} addresses for {nodes} nodes; give one per node, in slot order",
-            args.hosts.len()
+            hosts.len()
         )));
     }
     let addresses = Addresses::of(args);
@@ -214,7 +215,7 @@ fn write_nodes(
     let dir = &args.dir;
     let node_ids = Vec::from_iter(file.node_ids.iter().filter_map(|it| NodeId::parse(it)));
     let genesis = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
-    let is_remote = args.hosts.iter().any(|host| !host.is_loopback());
+    let is_remote = items(&args.hosts).iter().any(|host| !host.is_loopback());
     let has_tls = args.tls || (is_remote && !args.allow_cleartext);
     let authority = has_tls.then(|| Authority::create(dir)).transpose()?;
     let mut tokens = inherited.tokens.clone();
@@ -264,9 +265,10 @@ struct Addresses {
 
 impl Addresses {
     fn of(args: &Init) -> Self {
-        let on_one_host = args.hosts.is_empty();
+        let hosts = items(&args.hosts);
+        let on_one_host = hosts.is_empty();
         let location = |slot: usize, port: u16| {
-            let host = args.hosts.get(slot).cloned().unwrap_or(Host::LOOPBACK);
+            let host = hosts.get(slot).cloned().unwrap_or(Host::LOOPBACK);
             let offset = if on_one_host { slot as u16 } else { 0 };
             host.with_port(port + offset)
         };
@@ -341,7 +343,10 @@ mod tests {
                 dir: PathBuf::new(),
                 nodes: 3,
                 from: None,
-                hosts: hosts.iter().map(|ip| ip.parse().expect("an IP")).collect(),
+                hosts: hosts
+                    .iter()
+                    .map(|ip| List(vec![ip.parse().expect("an IP")]))
+                    .collect(),
                 client_port: 5225,
                 tls: false,
                 allow_cleartext: false,

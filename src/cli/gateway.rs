@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 use ticketing_console::args::Servers;
-use ticketing_console::args::values::number;
+use ticketing_console::args::values::{items, number};
 use ticketing_core::address::Address;
 use ticketing_core::fatal::Fatal;
 use ticketing_gateway::limits::{
@@ -98,7 +98,7 @@ async fn serve(args: Args) -> Result<(), Failure> {
             listener,
             client: builder.clone(),
             page,
-            trusted_proxies: options.trusted_proxy,
+            trusted_proxies: items(&options.trusted_proxy),
             allows_cleartext: args.allow_cleartext || address.ip().is_loopback(),
             connections_max,
         });

@@ -52,6 +52,8 @@ const OUTAGE_POLLS: u32 = 6;
 /// The command receives the fencing token in TICKETING_TOKEN. Pass it to the database with every
 /// write.
 ///
+/// The command runs once at a time, not only once: each caller that gets the lock runs it.
+///
 /// Leases cannot be renewed. The command and all its descendants get SIGTERM, then SIGKILL, shortly
 /// before the lease expires or if this process is killed. So do descendants that outlive the command.
 /// If an operator force-releases the lock, the command keeps running, and the loss is reported when
@@ -75,7 +77,7 @@ const OUTAGE_POLLS: u32 = 6;
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Args {
-    /// The key: 1 to 128 bytes of UTF-8 without spaces or line breaks.
+    /// The key: 1 to 128 bytes of UTF-8 without spaces or line breaks, compared as bytes.
     key: String,
     /// How long to wait for the lock, up to 255s; a number means seconds, and 0 tries once.
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = values::wait())]

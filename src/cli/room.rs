@@ -1,6 +1,7 @@
 //! `ticketing room`
 
 mod invite;
+mod opening;
 mod settings;
 mod status;
 

@@ -214,7 +214,7 @@ fn pure_modules_are_deterministic() {
 
 #[test]
 fn modules_import_only_lower_layers() {
-    let core = "address.rs locks limits.rs fatal.rs disk.rs metrics rooms channels auth peers replica shard";
+    let core = "locks limits.rs fatal.rs disk.rs metrics rooms channels auth peers replica shard";
     let node = "limits.rs runtime security config admin server";
     for (dir, layers) in [("src/core/src", core), ("src/node/src", node)] {
         let layers: Vec<&str> = layers.split(' ').collect();

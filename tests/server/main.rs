@@ -15,6 +15,7 @@ mod harness;
 mod health;
 mod history;
 mod incompatible;
+mod inputs;
 mod learners;
 mod lost_state;
 mod metrics;

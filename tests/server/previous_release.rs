@@ -1,4 +1,4 @@
-//! A change of format in a cluster that the previous release started. `PREVIOUS_BINARY` is that release.
+//! Upgrades of a cluster that the previous release started. `PREVIOUS_BINARY` is that release.
 
 use std::path::{Path, PathBuf};
 
@@ -34,6 +34,22 @@ fn has_format(cluster: &Cluster, slot: usize, format: u64) -> bool {
     cluster
         .status(slot)
         .is_some_and(|status| status["command_format"] == format)
+}
+
+#[test]
+#[ignore = "needs the previous release: make previous-formats"]
+fn a_cluster_whose_peer_token_has_crlf_upgrades_one_node_at_a_time() -> Result {
+    let previous = PathBuf::from(std::env::var_os("PREVIOUS_BINARY").expect("PREVIOUS_BINARY"));
+    let mut cluster = Cluster::create_by(&previous, &[])?;
+    let token = format!("\u{feff}{}\r\n", cluster.token("peer"));
+    for slot in 0..3 {
+        std::fs::write(cluster.node_dir(slot).join("peer.token"), &token).unwrap();
+    }
+    cluster.start_all()?;
+    for slot in 0..3 {
+        restart(&mut cluster, slot, binary())?;
+    }
+    cluster.wait_healthy()
 }
 
 #[test]

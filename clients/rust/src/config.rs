@@ -5,16 +5,17 @@ mod file;
 mod identity;
 
 use std::fmt;
-use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use ticketing_input::address::{Address, AddressError};
+use ticketing_input::{token, trust};
 use ticketing_protocol::extension::is_valid_client_name;
 use ticketing_protocol::handshake::{FINGERPRINT_LEN, single_fingerprint};
-use ticketing_protocol::limits::{CLIENT_NAME_MAX_BYTES, CLIENT_TOKEN_MIN_BYTES};
+use ticketing_protocol::limits::CLIENT_NAME_MAX_BYTES;
 use ticketing_protocol::redact;
 
 pub use self::error::ConfigError;
@@ -26,11 +27,10 @@ use crate::driver::runtime::Runtime;
 use crate::events::{Event, Hook};
 use crate::fake::Fake;
 use crate::limits::{
-    ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SEEDS_MAX, SILENCE_TIMEOUT,
-    SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
+    MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SEEDS_MAX, SILENCE_TIMEOUT, SILENCE_TIMEOUT_MAX,
+    SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
 };
 use crate::sans_io::{self, ClientId, Core, Mode, Recovery};
-use crate::tls;
 
 const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
@@ -67,15 +67,15 @@ pub(crate) struct Settings {
 impl Settings {
     /// Checks a configured or advertised address, and returns the name that TLS must verify.
     pub(crate) fn check_address(&self, address: &str) -> Result<ServerName<'static>, ConfigError> {
-        let host = host_of(address)?;
-        if self.token.0.is_empty() && !is_loopback(host) {
+        let host = parse_address(address)?.host;
+        if self.token.0.is_empty() && !host.is_loopback() {
             return Err(ConfigError::TokenMissing {
                 address: address.to_owned(),
             });
         }
-        let name = self.server_name.as_deref().unwrap_or(host);
-        ServerName::try_from(name.to_owned())
-            .map_err(|_| ConfigError::ServerName(redact::value(name).to_owned()))
+        let name = self.server_name.clone().unwrap_or_else(|| host.to_string());
+        ServerName::try_from(name.trim_end_matches('.').to_owned())
+            .map_err(|_| ConfigError::ServerName(redact::value(&name).to_owned()))
     }
 
     pub(crate) fn domain(&self, cluster_id: [u8; 16]) -> Domain {
@@ -229,6 +229,7 @@ impl Builder {
     }
 
     /// Sets the client token, a secret of at least 16 bytes. Required for non-loopback addresses.
+    /// Blanks and line breaks around a text token do not count.
     pub fn token(self, token: impl AsRef<[u8]>) -> Self {
         Self {
             token: TokenFrom::Bytes(Token(token.as_ref().into())),
@@ -236,7 +237,7 @@ impl Builder {
         }
     }
 
-    /// Reads the client token from a file during `connect`, ignoring trailing whitespace.
+    /// Reads the client token from a file during `connect`.
     pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
         Self {
             token: TokenFrom::File(path.into()),
@@ -247,10 +248,7 @@ impl Builder {
     /// Takes the client token from `TICKETING_CLIENT_TOKEN`, unless that is unset or empty.
     pub fn token_from_env(self) -> Self {
         match std::env::var_os(TOKEN_VARIABLE) {
-            Some(value) if !value.is_empty() => {
-                let bytes = value.as_encoded_bytes();
-                self.token(bytes.strip_suffix(b"\n").unwrap_or(bytes))
-            }
+            Some(value) if !value.is_empty() => self.token(value.as_encoded_bytes()),
             _ => self,
         }
     }
@@ -301,8 +299,8 @@ impl Builder {
     ///
     /// # Errors
     /// The first configuration problem found.
-    pub fn connect(self) -> Result<Client, ConfigError> {
-        self.check_addresses()?;
+    pub fn connect(mut self) -> Result<Client, ConfigError> {
+        self.addresses = self.normalized_addresses()?;
         let fingerprint = match &self.fingerprint {
             None => None,
             Some(text) => Some(text.parse::<Fingerprint>()?),
@@ -313,7 +311,7 @@ impl Builder {
         }
         let tls = match &self.trust {
             Trust::Off => None,
-            Trust::CaFile(path) => Some(tls::trusting(path)?),
+            Trust::CaFile(path) => Some(trusting(path)?),
             Trust::Config(config) => Some(Arc::clone(config)),
         };
         let mode = fingerprint.map_or(Mode::Single, |_| Mode::Cluster);
@@ -362,40 +360,34 @@ impl Builder {
         }))
     }
 
-    fn check_addresses(&self) -> Result<(), ConfigError> {
+    fn normalized_addresses(&self) -> Result<Vec<String>, ConfigError> {
         let count = self.addresses.len();
         if self.fingerprint.is_some() && !(1..=SEEDS_MAX).contains(&count) {
             return Err(ConfigError::AddressCount(count));
         }
-        for (index, address) in self.addresses.iter().enumerate() {
-            host_of(address)?;
-            if self.addresses[..index].contains(address) {
-                return Err(ConfigError::SameAddress(address.clone()));
+        let mut normalized = Vec::new();
+        for address in &self.addresses {
+            let address = parse_address(address)?.to_string();
+            if normalized.contains(&address) {
+                return Err(ConfigError::SameAddress(address));
             }
+            normalized.push(address);
         }
-        Ok(())
+        Ok(normalized)
     }
 
     fn read_token(&self) -> Result<Token, ConfigError> {
-        let token = match &self.token {
-            TokenFrom::Bytes(token) => token.clone(),
+        let bytes = match &self.token {
+            TokenFrom::Bytes(token) if token.0.is_empty() => return Ok(Token::default()),
+            TokenFrom::Bytes(token) => token.0.to_vec(),
             TokenFrom::File(path) => {
-                let bytes = std::fs::read(path).map_err(|error| ConfigError::File {
+                ticketing_input::file::read(path).map_err(|error| ConfigError::File {
                     path: redact::path(path, "token_file"),
                     error,
-                })?;
-                let token = bytes.trim_ascii_end();
-                if token.len() < CLIENT_TOKEN_MIN_BYTES {
-                    let bytes = token.len();
-                    return Err(ConfigError::TokenTooShort { bytes });
-                }
-                Token(token.into())
+                })?
             }
         };
-        match token.0.len() {
-            bytes @ 1..CLIENT_TOKEN_MIN_BYTES => Err(ConfigError::TokenTooShort { bytes }),
-            _ => Ok(token),
-        }
+        Ok(Token(token::parse(&bytes)?.into()))
     }
 }
 
@@ -418,43 +410,22 @@ fn host_name() -> String {
     std::env::var("COMPUTERNAME").unwrap_or_default()
 }
 
-/// Extracts the host from `host:port`, removing IPv6 brackets.
-fn host_of(address: &str) -> Result<&str, ConfigError> {
-    let refuse = |reason| ConfigError::Address {
-        // Omit the password of a URL.
-        address: redact::value(address.rsplit('@').next().unwrap_or_default())
-            .chars()
-            .take(64)
-            .collect(),
-        reason,
-    };
-    if address.len() > ADDRESS_MAX_BYTES {
-        return Err(refuse("too long"));
-    }
-    if address.chars().any(|c| c.is_whitespace() || c.is_control()) {
-        return Err(refuse("a space or control character"));
-    }
-    if address.contains(['/', '@']) {
-        return Err(refuse("a URL"));
-    }
-    let (host, port) = address.rsplit_once(':').ok_or_else(|| refuse("no port"))?;
-    if !matches!(port.parse::<u16>(), Ok(1..)) || port.starts_with('+') {
-        return Err(refuse("the port is not 1 to 65535"));
-    }
-    let inner = host
-        .strip_prefix('[')
-        .and_then(|host| host.strip_suffix(']'));
-    match inner {
-        Some(inner) if inner.parse::<std::net::Ipv6Addr>().is_ok() => Ok(inner),
-        Some(_) => Err(refuse("no IPv6 address in the brackets")),
-        None if host.is_empty() => Err(refuse("no host")),
-        None if host.contains([':', '[', ']']) => Err(refuse("an IPv6 address without brackets")),
-        None => Ok(host),
+fn parse_address(text: &str) -> Result<Address, AddressError> {
+    match text.parse()? {
+        Address { port: 0, .. } => Err(AddressError::new(
+            text,
+            "has port 0; write the port on which the server listens",
+        )),
+        address => Ok(address),
     }
 }
 
-fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+fn trusting(ca_file: &Path) -> Result<Arc<ClientConfig>, ConfigError> {
+    let config = trust::client_config(ca_file).map_err(|error| ConfigError::CaFile {
+        path: redact::path(ca_file, "tls_ca"),
+        reason: error.to_string(),
+    });
+    config.map(Arc::new)
 }
 
 #[cfg(test)]

@@ -98,7 +98,6 @@ pub mod sans_io;
 mod stats;
 mod tcp;
 mod ticket;
-mod tls;
 
 pub use client::Client;
 pub use config::{Builder, ConfigError, ConfigFile, Domain, Fingerprint};

@@ -36,7 +36,7 @@ pub const RELEASES_MAX: usize = 16_384;
 /// The most requests for waiting rooms that a gateway's client may have pending.
 pub const ROOM_CALLS_MAX: usize = 65_536;
 /// Longest address, in bytes.
-pub const ADDRESS_MAX_BYTES: usize = 1_024;
+pub const ADDRESS_MAX_BYTES: usize = ticketing_protocol::limits::ADDRESS_MAX_BYTES;
 /// How many connections to open to a single-node server, so that one broken socket does not stop
 /// service.
 pub const SINGLE_CONNECTIONS: usize = 2;

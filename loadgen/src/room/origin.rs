@@ -11,8 +11,7 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{HOST, HeaderMap, HeaderValue, USER_AGENT};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
-use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::pki_types::ServerName;
 use ticketing_client::connect_tcp;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
@@ -201,22 +200,15 @@ async fn speak_http(
 }
 
 fn connector(tls_ca: Option<&Path>) -> Result<TlsConnector, String> {
+    if let Some(path) = tls_ca {
+        let config = ticketing_input::trust::client_config(path)
+            .map_err(|error| format!("--tls-ca {}: {error}", path.display()))?;
+        return Ok(Arc::new(config).into());
+    }
     let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(match tls_ca {
-        Some(path) => CertificateDer::pem_file_iter(path)
-            .and_then(Iterator::collect)
-            .map_err(|error| match error {
-                pem::Error::Io(error) => format!("--tls-ca {}: {error}", path.display()),
-                // The text of these errors quotes the file, which may be a private key.
-                _ => format!("--tls-ca {}: malformed PEM", path.display()),
-            })?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        let source = tls_ca.map_or("this system".into(), Path::to_string_lossy);
-        return Err(format!(
-            "{source} has no CA certificate; give a PEM file with --tls-ca"
-        ));
+        return Err("this system has no CA certificate; give a PEM file with --tls-ca".to_owned());
     }
     let config = rustls::ClientConfig::builder_with_provider(
         rustls::crypto::ring::default_provider().into(),

@@ -27,6 +27,7 @@ pub use memory::{MemFs, PowerLossReport};
 
 use crate::bug;
 use crate::limits::BLOCK_BYTES;
+use crate::limits::SMALL_FILE_MIB_MAX;
 
 /// Whether the error means that the disk is full or the user's quota is exhausted.
 #[must_use]
@@ -154,8 +155,14 @@ impl Fs {
         self.open_as(path, OpenMode::Truncate)
     }
 
+    /// Reads a file of at most [`SMALL_FILE_MIB_MAX`].
     pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
-        self.open(path)?.read_at_most(u64::MAX)
+        let (file, bytes_max) = (self.open(path)?, SMALL_FILE_MIB_MAX << 20);
+        if file.size()? > bytes_max {
+            let message = format!("the file is larger than the limit of {SMALL_FILE_MIB_MAX} MiB");
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+        }
+        file.read_at_most(bytes_max)
     }
 
     /// Writes and syncs a file, but not its directory.

@@ -135,15 +135,15 @@ impl Endpoint {
 
     /// The value of the Authorization header.
     pub(super) fn bearer(&self) -> Result<String, Failure> {
-        match str::from_utf8(self.access.token.bytes()) {
-            Ok("") => Err(Failure::bad_usage(format!(
+        if self.access.token.is_none() {
+            return Err(Failure::bad_usage(format!(
                 "this command requires the admin token; use sudo, pass --config FILE or --dir DIR, or set {ADMIN_TOKEN_VARIABLE}"
-            ))),
-            Ok(token) => Ok(format!("Bearer {token}")),
-            Err(_) => Err(Failure::bad_usage(
-                "the admin token must be valid UTF-8 to be sent in an HTTP header",
-            )),
+            )));
         }
+        Ok(format!(
+            "Bearer {}",
+            String::from_utf8_lossy(self.access.token.bytes())
+        ))
     }
 }
 

@@ -7,7 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData as _,
 };
-use ticketing_console::args::values::{DAYS, whole};
+use ticketing_console::args::values::{self, DAYS, List, items, list, whole};
 use ticketing_core::address::Host;
 use ticketing_security::certificate::CertificateFile;
 use ticketing_security::files;
@@ -51,8 +51,8 @@ pub(crate) struct Renew {
     #[arg(long, value_name = "NAME", group = "subject", requires = "hosts", value_parser = gateway_dir)]
     gateway: Option<String>,
     /// The host names and IP addresses to certify [default: those of the current certificate].
-    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable, requires = "subject")]
-    hosts: Vec<Host>,
+    #[arg(long, value_name = "HOST", value_parser = list(Host::dialable), requires = "subject")]
+    hosts: Vec<List<Host>>,
     /// Create a new CA for later renewals, and add it to every ca.pem. If the old CA has expired,
     /// also renew the node certificates.
     #[arg(long, conflicts_with_all = ["days", "node", "gateway"])]
@@ -122,19 +122,20 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
         if !dir.is_dir() {
             make_secret_dir(&dir)?;
         }
-        return authority.renew(Subject::Gateway, &dir, &args.hosts, args.days);
+        return authority.renew(Subject::Gateway, &dir, &items(&args.hosts), args.days);
     }
     for node in nodes {
         let dir = args.dir.join(node.dir_name);
-        if !args.hosts.is_empty() && !args.hosts.contains(&node.peer.host) {
+        let given = items(&args.hosts);
+        if !given.is_empty() && !given.contains(&node.peer.host) {
             ticketing_console::report(format_args!(
                 "ticketing: --hosts omits {}; peers that dial that host will reject the certificate",
                 node.peer.host
             ));
         }
-        let hosts = match args.hosts[..] {
+        let hosts = match given[..] {
             [] => certified_hosts(&dir).unwrap_or(vec![node.peer.host]),
-            _ => args.hosts.clone(),
+            _ => given,
         };
         authority.renew(Subject::Node, &dir, &hosts, args.days)?;
     }
@@ -337,8 +338,9 @@ fn params(common_name: &str, hosts: Vec<String>, days: u64) -> Result<Certificat
 
 /// Returns `None` if the node has no readable list of hosts.
 fn certified_hosts(dir: &Path) -> Option<Vec<Host>> {
-    let text = std::fs::read_to_string(dir.join(HOSTS_FILE)).ok()?;
-    text.trim().split(',').map(|it| it.parse().ok()).collect()
+    let text = ticketing_input::file::read_text(&dir.join(HOSTS_FILE)).ok()?;
+    let hosts = values::split(&text).ok()?.into_iter();
+    hosts.map(|host| host.parse().ok()).collect()
 }
 
 fn join(hosts: &[Host]) -> String {
@@ -356,9 +358,7 @@ fn read_key(path: &Path) -> Result<Option<KeyPair>, Failure> {
     {
         return Ok(None);
     }
-    let pem = files::read_secret("key file", path).map_err(Failure::failed)?;
-    // Do not display the parser's error, which might quote the key.
-    KeyPair::from_pem(&String::from_utf8_lossy(&pem))
+    KeyPair::try_from(&files::read_key(path).map_err(Failure::failed)?)
         .map(Some)
         .map_err(|_| {
             Failure::at(

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use ticketing_client::ConfigFile;
+use ticketing_input::pem;
 use ticketing_security::certificate::CertificateFile;
 use ticketing_security::files;
 
@@ -36,16 +37,16 @@ fn read_authority(path: &Path) -> Result<Vec<u8>, Failure> {
     Ok(pem)
 }
 
-/// Reads a CA file of which anyone may get a copy.
+/// Reads a CA file of which anyone may get a copy, and returns its certificates as clean PEM.
 pub(super) fn read_public(path: &Path) -> Result<Vec<u8>, Failure> {
-    let pem = files::read(CA_DESCRIPTION, path).map_err(Failure::failed)?;
-    if String::from_utf8_lossy(&pem).contains("PRIVATE KEY-----") {
+    let bytes = files::read(CA_DESCRIPTION, path).map_err(Failure::failed)?;
+    if pem::has_private_key(&bytes) {
         return Err(Failure::at(
             path,
             "it has a private key, which every client would get; use only the CA's certificate",
         ));
     }
-    Ok(pem)
+    pem::tidy_certificates(&bytes).map_err(|error| Failure::at(path, error))
 }
 
 /// The client directories in a cluster's directory.

@@ -14,14 +14,15 @@ use ticketing_node::limits::{
 };
 use ticketing_protocol::redact;
 use ticketing_security::files;
-use toml_edit::DocumentMut;
+use toml_edit::{DocumentMut, value};
 
 use super::certificates::CA_FILE;
-use super::node_dir::{CONFIG_FILE, lock, parent, read, write_file};
+use super::node_dir::{CONFIG_FILE, lock, parent, read, read_document, read_table, write_file};
 use super::{client_dir, new_token, origin};
 use crate::{Failure, node_config};
 
 pub(super) const CREDENTIALS_FILE: &str = "credentials.toml";
+const CREDENTIALS_HEADER: &str = "# Named client credentials. SIGHUP reloads them.\n";
 /// The plain token's client config in a cluster's directory. It has the addresses and the CA.
 const CLIENT_TEMPLATE: &str = "client/client.toml";
 
@@ -192,8 +193,7 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
         let others = Vec::from_iter(file.0.values().flat_map(|it| it.token_files()));
         let own = entry.token_files().filter(|it| !others.contains(it));
         tokens.extend(own.map(|it| parent(&path).join(it)));
-        let text = String::from_utf8_lossy(&read(&path)?).into_owned();
-        let mut document: DocumentMut = text.parse().map_err(Failure::failed)?;
+        let mut document = read_document(&path)?;
         document.remove(name);
         changes.push(Change {
             path,
@@ -230,6 +230,9 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
 fn prefix(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("an empty prefix would allow every key; give one such as shop/"),
+        _ if text.contains(',') => Err(
+            "a comma does not separate prefixes; repeat the flag, as in --prefix shop/ --prefix sale",
+        ),
         _ => Ok(text.to_owned()),
     }
 }
@@ -328,14 +331,14 @@ impl Target {
         let path = configured
             .clone()
             .unwrap_or_else(|| parent(config).join(CREDENTIALS_FILE));
-        let (mut file, mut bytes) = match path.exists() {
+        let (mut file, mut document) = match path.exists() {
             true => (
                 CredentialsFile::load(&path).map_err(Failure::failed)?,
-                read(&path)?,
+                read_document(&path)?,
             ),
             false => (
                 CredentialsFile::default(),
-                b"# Named client credentials. SIGHUP reloads them.\n".into(),
+                CREDENTIALS_HEADER.parse().map_err(Failure::failed)?,
             ),
         };
         let token_path = parent(&path).join(&entry.token_file);
@@ -349,9 +352,7 @@ impl Target {
         if let Some(problem) = file.problems().first() {
             return Err(Failure::bad_usage(problem));
         }
-        // Append, which keeps the operator's comments.
-        let table = toml::to_string(entry).map_err(Failure::failed)?;
-        bytes.extend(format!("\n[{name}]\n{table}").bytes());
+        append(&mut document, name, entry)?;
         let mut changes = Vec::new();
         // Git already ignores a cluster's directories.
         if self.nodes.config.is_some() {
@@ -365,7 +366,7 @@ impl Target {
             },
             Change {
                 path,
-                bytes,
+                bytes: document.to_string().into(),
                 mode: 0o644,
             },
         ]);
@@ -418,25 +419,33 @@ impl Nodes {
 
 /// The path in a node config's `credentials_file`.
 fn configured_file(config: &Path) -> Result<Option<PathBuf>, Failure> {
-    Ok(settings(config)?
+    Ok(read_table(config)?
         .get("credentials_file")
         .and_then(|it| it.as_str())
         .map(|it| parent(config).join(it)))
 }
 
-fn settings(config: &Path) -> Result<toml::Table, Failure> {
-    toml::from_slice(&read(config)?)
-        .map_err(|error| Failure::at(config, error.message()))
-        .inspect(|table| ticketing_console::redact::watch_settings(table, parent(config)))
+/// Adds a credential's table at the end of a credentials file.
+fn append(document: &mut DocumentMut, name: &str, entry: &CredentialEntry) -> Result<(), Failure> {
+    let text = toml::to_string(entry).map_err(Failure::failed)?;
+    let parsed: DocumentMut = text.parse().map_err(Failure::failed)?;
+    let mut table = toml_edit::Table::from_iter(parsed.into_table());
+    // The comments at the end of the file belong to the credential above them.
+    let comments = document.trailing().as_str().unwrap_or_default();
+    table.decor_mut().set_prefix(format!("{comments}\n"));
+    document.set_trailing("");
+    document[name] = table.into();
+    Ok(())
 }
 
 /// Adds `credentials_file` to a node config.
 fn enable(config: &Path) -> Result<Change, Failure> {
-    let line = format!("credentials_file = \"{CREDENTIALS_FILE}\"\n");
+    let mut document = read_document(config)?;
+    document["credentials_file"] = value(CREDENTIALS_FILE);
     let mode = fs::metadata(config).map_or(0o644, |it| it.mode() & 0o777);
     Ok(Change {
         path: config.into(),
-        bytes: [line.into_bytes(), read(config)?].concat(),
+        bytes: document.to_string().into(),
         mode,
     })
 }

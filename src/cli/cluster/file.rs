@@ -1,6 +1,5 @@
 //! `cluster.json`: the operator's record of a cluster's identity and addresses.
 
-use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
@@ -71,7 +70,7 @@ impl ClusterFile {
 
     pub(super) fn load_as(dir: &Path, name: &str) -> Result<Self, Failure> {
         let path = dir.join(name);
-        let text = fs::read_to_string(&path).map_err(|error| {
+        let text = ticketing_input::file::read_text(&path).map_err(|error| {
             Failure::failed(format!(
                 "{}: {error}; pass the directory created by `ticketing cluster init`",
                 path.display()

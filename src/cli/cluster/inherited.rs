@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::GATEWAY_NAME;
 use ticketing_node::config::{CredentialEntry, CredentialsFile};
@@ -12,7 +11,7 @@ use toml::{Table, Value};
 
 use super::certificates::LOOPBACK_FILE;
 use super::new_token;
-use super::node_dir::{parent, read};
+use super::node_dir::{parent, read, read_table};
 use crate::{Failure, node_config};
 
 /// The sections that mean the same on every node of a cluster.
@@ -51,10 +50,7 @@ impl Inherited {
             inherited.add_gateway_credential()?;
             return Ok((from.to_owned(), inherited));
         }
-        // Use only the message of an error: the rest quotes a line, which might contain a secret.
-        let mut config: Table = toml::from_slice(&read(node_config(from)?)?)
-            .map_err(|it| Failure::at(from, it.message()))?;
-        redact::watch_settings(&config, parent(from));
+        let mut config = read_table(node_config(from)?)?;
         let is_single = config.get("mode").and_then(Value::as_str) == Some("single");
         let data_dir = config.get("data_dir").and_then(Value::as_str);
         let data_dir = data_dir.map(|it| parent(from).join(it));

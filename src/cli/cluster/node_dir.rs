@@ -7,9 +7,11 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use ticketing_core::address::{Address, Host};
+use ticketing_node::config::Source;
 use ticketing_node::config::{NodeConfig, Origin};
 use ticketing_raftlog::NewMember;
 use ticketing_security::files;
+use toml_edit::DocumentMut;
 
 use super::certificates::Authority;
 use super::credential::CREDENTIALS_FILE;
@@ -158,6 +160,20 @@ pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
 
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     files::read("file", path).map_err(Failure::failed)
+}
+
+/// Reads a TOML file's settings.
+pub(super) fn read_table(path: &Path) -> Result<toml::Table, Failure> {
+    let source = Source::read(path).map_err(Failure::failed)?;
+    source.parse().map_err(Failure::failed)
+}
+
+/// Reads a TOML file in order to edit it, which keeps the operator's comments.
+pub(super) fn read_document(path: &Path) -> Result<DocumentMut, Failure> {
+    let source = Source::read(path).map_err(Failure::failed)?;
+    // The error of `toml_edit` would quote a line, which might contain a secret.
+    source.parse::<toml::Table>().map_err(Failure::failed)?;
+    (source.text().parse()).map_err(|_| Failure::at(path, "not valid TOML"))
 }
 
 pub(super) fn parent(path: &Path) -> &Path {

@@ -3,18 +3,19 @@
 use std::path::Path;
 
 use ticketing_client::ConfigFile;
-use ticketing_node::config::Origin;
+use ticketing_node::config::{Origin, Source};
 use ticketing_raftlog::DataDir;
 use ticketing_raftlog::fs::Fs;
 
 use super::client_dir;
 use super::file::{CLUSTER_FILE, ClusterFile};
-use super::node_dir::{CONFIG_FILE, parent, read};
+use super::node_dir::{CONFIG_FILE, parent};
 use crate::Failure;
 
 /// The ID of a config's node, if its data directory or its comment has it. Fails if either is another cluster's.
 pub(super) fn node_of(config: &Path, cluster: &ClusterFile) -> Result<Option<String>, Failure> {
-    let text = String::from_utf8_lossy(&read(config)?).into_owned();
+    let source = Source::read(config).map_err(Failure::failed)?;
+    let text = source.text();
     let of_data = text.parse::<toml::Table>().ok().and_then(|settings| {
         let dir = parent(config).join(settings.get("data_dir")?.as_str()?);
         // In a config from another host, an absolute path may lead to an unrelated node of this one.

@@ -6,9 +6,9 @@ use ticketing_client::ConfigFile;
 use ticketing_core::auth::credentials::Credential;
 use ticketing_node::config::Config;
 use ticketing_security::files;
-use toml_edit::{DocumentMut, value};
+use toml_edit::value;
 
-use super::node_dir::{parent, read, write_file};
+use super::node_dir::{parent, read_document, write_file};
 use super::{certificates, credential};
 use crate::admin::Nodes;
 use crate::{Failure, room};
@@ -75,10 +75,7 @@ fn own_gateway<'a>(node: &'a Config, path: &Path) -> Option<(ConfigFile, &'a Cre
 }
 
 fn set_token(gateway_config: &Path, token: &[u8]) -> Result<(), Failure> {
-    let text = String::from_utf8_lossy(&read(gateway_config)?).into_owned();
-    let mut document: DocumentMut = text
-        .parse()
-        .map_err(|_| Failure::at(gateway_config, "not valid TOML"))?;
+    let mut document = read_document(gateway_config)?;
     document["token_file"] = value(TOKEN_FILE);
     write_file(parent(gateway_config), TOKEN_FILE, token, 0o600)?;
     files::write(gateway_config, document.to_string().as_bytes(), 0o644)

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_node::config::CredentialsFile;
 use ticketing_security::files;
 use toml_edit::DocumentMut;
 
-use super::node_dir::{parent, read, write_file};
+use super::node_dir::{parent, read, read_document, read_table, write_file};
 use crate::Failure;
 
 /// The settings that may differ between the members of a healthy cluster.
@@ -53,15 +52,11 @@ enum Presence {
 
 impl Template {
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let text = String::from_utf8_lossy(&read(path)?).into_owned();
-        // Use only the message of an error: the rest quotes a line, which might contain a secret.
-        let table = toml::from_str(&text).map_err(|it| Failure::at(path, it.message()))?;
-        redact::watch_settings(&table, parent(path));
         let mut template = Self {
             path: path.to_owned(),
-            config: text.parse().map_err(Failure::failed)?,
+            config: read_document(path)?,
             external: Vec::new(),
-            settings: flatten(table),
+            settings: flatten(read_table(path)?),
             files: BTreeMap::new(),
         };
         let named = template
@@ -125,8 +120,10 @@ impl Template {
         all.filter(|(name, _)| !PER_NODE.contains(&name.as_str()))
     }
 
-    fn contents(&self, file: &Path) -> Option<&[u8]> {
-        self.files.get(file).map(|it| it.trim_ascii_end())
+    /// A file's contents without the blanks that editors add, which count in no token, PEM or TOML file.
+    fn contents(&self, file: &Path) -> Option<Vec<u8>> {
+        let bytes = self.files.get(file)?;
+        Some(ticketing_input::token::parse(bytes).unwrap_or_else(|_| bytes.clone()))
     }
 
     /// Returns whether the file will be copied.

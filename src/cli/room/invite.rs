@@ -1,9 +1,11 @@
 //! `ticketing room invite`
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
+use ticketing_console::args::values::unambiguous;
 use ticketing_console::report;
+use ticketing_console::time::rfc3339_seconds;
 use ticketing_core::rooms::limits::{INVITATION_COUNT, INVITATION_VALIDITY_S};
 use ticketing_core::rooms::{Invitation, parse_url};
 use ticketing_gateway::rooms::fetch::Fetcher;
@@ -48,12 +50,20 @@ pub(super) fn run(
     let invitations = execute(&room.nodes, &command, |_| true)?.invitations;
     let as_json =
         |(visitor, token): &(u64, String)| json!({"visitor": visitor, "link": link(&url, token)});
-    output.json(&json!({"invitations": Vec::from_iter(invitations.iter().map(as_json))}));
+    let expires_at = invitations.first().and_then(|(_, token)| expiry(token));
+    output.json(&json!({
+        "invitations": Vec::from_iter(invitations.iter().map(as_json)),
+        "expires_at": expires_at,
+    }));
     output.text(|| {
         invitations
             .iter()
             .for_each(|it| outln!("{}", link(&url, &it.1)))
     });
+    // Not on stdout, which has only the links.
+    if let Some(time) = expires_at {
+        report(format_args!("ticketing: the links expire at {time}"));
+    }
     if let Some((_, token)) = invitations.first()
         && let Err(warning) = runtime.block_on(probe(&url, token))
     {
@@ -62,6 +72,12 @@ pub(super) fn run(
     // Dropping the runtime would wait for any DNS lookup that is still running.
     runtime.shutdown_background();
     Ok(())
+}
+
+/// The time that the leader has signed into a token.
+fn expiry(token: &str) -> Option<String> {
+    let unix_s = Invitation::unverified(token)?.expires_unix_s;
+    Some(rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(unix_s.into())).to_string())
 }
 
 /// Tries a link before the operator sends it out.
@@ -105,6 +121,7 @@ fn link(url: &str, token: &str) -> String {
 }
 
 fn page_url(text: &str) -> Result<String, &'static str> {
+    let text = text.trim();
     match text.contains(Invitation::PARAMETER) {
         true => Err("it is an invitation already; give the page's own URL"),
         false => parse_url(text).map(|_| text.to_owned()),
@@ -112,12 +129,17 @@ fn page_url(text: &str) -> Result<String, &'static str> {
 }
 
 fn count(text: &str) -> Result<u32, String> {
-    let count = text.parse().ok().filter(|it| INVITATION_COUNT.contains(it));
-    count.ok_or_else(|| {
-        format!(
-            "must be 1 to {}; repeat the command for more",
-            INVITATION_COUNT.end()
-        )
+    unambiguous(text, |plain| {
+        let count = plain
+            .parse()
+            .ok()
+            .filter(|it| INVITATION_COUNT.contains(it));
+        count.ok_or_else(|| {
+            format!(
+                "must be 1 to {}; repeat the command for more",
+                INVITATION_COUNT.end()
+            )
+        })
     })
 }
 

@@ -1,19 +1,15 @@
 //! The flags of `room create` and `room set`.
 
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use ipnet::IpNet;
-use ticketing_console::args::values::SECONDS;
+use ticketing_console::args::values::{self, List, SECONDS, items, list};
 use ticketing_core::rooms::limits::{
     HEALTH_TIMEOUT_MS, NETWORK_SHARE_PER_MILLE, PASS_LIMIT_PER_MIN, RATE_PER_MIN, SESSION_S,
 };
 use ticketing_core::rooms::{Change, parse_cidr, parse_url};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
-/// An opening time more than this far in the past is refused, because its date or time zone is probably wrong.
-const OPENING_AGE_MAX: Duration = Duration::from_secs(60);
+use super::opening::opening_unix_ms;
 
 /// One value of `--exempt-network`. The word `none` is parsed as `None`.
 type Exemption = Option<IpNet>;
@@ -58,8 +54,8 @@ pub(super) struct Settings {
     network_share: Option<u32>,
     /// Networks that may take any share, such as 192.0.2.0/24, or `none`. Repeat it or use commas to
     /// name all of them, because it replaces the room's list.
-    #[arg(long, value_name = "CIDR", value_parser = exemption, value_delimiter = ',')]
-    exempt_network: Vec<Exemption>,
+    #[arg(long, value_name = "CIDR", value_parser = list(exemption))]
+    exempt_network: Vec<List<Exemption>>,
     /// How many requests one pass may make at each gateway, however many browsers share it. A pass also works
     /// from only a few networks at a time. `off` removes both limits. A new room has 1200/min.
     #[arg(long, value_name = "N/min", value_parser = pass_limit_per_min, allow_hyphen_values = true)]
@@ -73,11 +69,12 @@ impl TryFrom<Settings> for Change {
     type Error = &'static str;
 
     fn try_from(settings: Settings) -> Result<Self, Self::Error> {
-        let exempt_networks = match settings.exempt_network[..] {
+        let exemptions = items(&settings.exempt_network);
+        let exempt_networks = match exemptions[..] {
             [] => None,
             [None] => Some(Vec::new()),
             _ => Some(
-                Option::from_iter(settings.exempt_network)
+                Option::from_iter(exemptions)
                     .ok_or("--exempt-network takes either networks or `none`")?,
             ),
         };
@@ -103,35 +100,23 @@ impl TryFrom<Settings> for Change {
     }
 }
 
-/// Parses a rate. The unit is required, because mistaking /min for /s would admit 60 times too many visitors.
 fn rate_per_min(text: &str) -> Result<u32, String> {
-    let rate = match text
-        .split_once('/')
-        .map(|(count, unit)| (count.parse::<f64>(), unit))
-    {
-        Some((Ok(count), "s" | "sec")) => count * 60.0,
-        Some((Ok(count), "m" | "min")) => count,
-        Some((Ok(count), "h")) => count / 60.0,
-        _ => return Err("write it like 600/min, 10/s or 36000/h".to_owned()),
-    };
-    match rate.round() as u32 {
-        _ if rate == 0.0 => Err("to let no visitor in, use `ticketing room pause`".to_owned()),
-        whole if RATE_PER_MIN.contains(&whole) && (rate - f64::from(whole)).abs() < 1e-6 => {
-            Ok(whole)
-        }
-        _ => Err(format!(
-            "must be {}/min to {}/min, in whole visitors per minute",
-            RATE_PER_MIN.start(),
-            RATE_PER_MIN.end()
-        )),
+    match values::rate_per_min(text, &(0..=*RATE_PER_MIN.end()))? {
+        0 => Err("to let no visitor in, use `ticketing room pause`".to_owned()),
+        rate => Ok(rate),
     }
+}
+
+/// Whether a value is the word that removes a setting.
+fn is_off(text: &str) -> bool {
+    matches!(&*text.trim().to_ascii_lowercase(), "none" | "off")
 }
 
 /// Parses `--health-url`. An empty value is refused, so that an unset shell variable cannot remove the check.
 fn health_url(text: &str) -> Result<String, &'static str> {
-    match text {
-        "none" | "off" => Ok(String::new()),
-        _ => parse_url(text).map(|_| text.to_owned()),
+    match text.trim() {
+        _ if is_off(text) => Ok(String::new()),
+        url => parse_url(url).map(|_| url.to_owned()),
     }
 }
 
@@ -145,68 +130,53 @@ fn session_s(text: &str) -> Result<u32, String> {
     duration_s(text, &SESSION_S)
 }
 
-/// Parses a duration. The unit is required, because a bare 30 could mean seconds or minutes.
 pub(super) fn duration_s(text: &str, range_s: &RangeInclusive<u32>) -> Result<u32, String> {
-    if text.parse::<f64>().is_ok() {
-        return Err("write it with a unit, like 30m".to_owned());
-    }
     let range = (*range_s.start()).into()..=(*range_s.end()).into();
-    Ok(SECONDS.parse(text, &range)?.as_secs_f64().ceil() as u32)
+    Ok(SECONDS.parse_with_unit(text, &range)?.as_secs_f64().ceil() as u32)
 }
 
-fn opening_unix_ms(text: &str) -> Result<u64, &'static str> {
-    if text == "now" {
+fn share_per_mille(text: &str) -> Result<u32, String> {
+    if is_off(text) {
         return Ok(0);
     }
-    let time = OffsetDateTime::parse(text, &Rfc3339).map_err(|_| {
-        "write it with seconds and a time zone, like 2030-03-01T10:00:00+01:00 or 2030-03-01T09:00:00Z"
-    })?;
-    let unix_ms = u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
-    match unix_ms + (OPENING_AGE_MAX.as_millis() as u64) < ticketing_node::runtime::unix_ms() {
-        true => Err("that time is in the past; check the date and the time zone, or write `now`"),
-        false => Ok(unix_ms),
-    }
-}
-
-fn share_per_mille(text: &str) -> Result<u32, &'static str> {
-    let percent = text
-        .strip_suffix('%')
-        .unwrap_or(text)
-        .parse()
-        .unwrap_or(f64::NAN);
-    match (percent * 10.0).round() as u32 {
-        _ if text == "off" => Ok(0),
-        whole @ 1..
-            if NETWORK_SHARE_PER_MILLE.contains(&whole) && f64::from(whole) / 10.0 == percent =>
-        {
-            Ok(whole)
+    values::unambiguous(text, |plain| {
+        let percent = plain
+            .trim_end_matches('%')
+            .trim_end()
+            .parse()
+            .unwrap_or(f64::NAN);
+        match (percent * 10.0).round() as u32 {
+            whole @ 1..
+                if NETWORK_SHARE_PER_MILLE.contains(&whole)
+                    && f64::from(whole) / 10.0 == percent =>
+            {
+                Ok(whole)
+            }
+            _ => Err("must be 0.1% to 100% in steps of 0.1%, or `off`".to_owned()),
         }
-        _ => Err("must be 0.1% to 100% in steps of 0.1%, or `off`"),
-    }
+    })
 }
 
 fn exemption(text: &str) -> Result<Exemption, String> {
-    match text.trim() {
-        "none" | "off" => Ok(None),
-        text => parse_cidr(text).map(Some),
+    match is_off(text) {
+        true => Ok(None),
+        false => parse_cidr(text).map(Some),
     }
 }
 
 fn pass_limit_per_min(text: &str) -> Result<u32, String> {
-    match rate_per_min(text) {
-        _ if text == "off" => Ok(0),
-        Ok(limit) if PASS_LIMIT_PER_MIN.contains(&limit) => Ok(limit),
-        _ => Err(format!(
-            "must be 1/min to {}/min, or `off`",
-            PASS_LIMIT_PER_MIN.end()
-        )),
+    if is_off(text) {
+        return Ok(0);
     }
+    let limit = values::rate_per_min(text, &(1..=*PASS_LIMIT_PER_MIN.end()));
+    limit.map_err(|error| format!("{error}, or `off`"))
 }
 
 /// Parses `--cookie-domain`. Like a browser, it ignores upper case and a leading dot.
 fn cookie_domain(text: &str) -> String {
+    let text = text.trim();
     match text.strip_prefix('.').filter(|it| !it.is_empty()) {
-        _ if matches!(text, "none" | "off") => String::new(),
+        _ if is_off(text) => String::new(),
         rest => rest.unwrap_or(text).to_ascii_lowercase(),
     }
 }

@@ -8,7 +8,6 @@
 #![deny(clippy::print_stderr)]
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 
-pub mod address;
 pub mod auth;
 pub mod bug;
 pub mod channels;
@@ -22,3 +21,5 @@ pub mod peers;
 pub mod replica;
 pub mod rooms;
 pub mod shard;
+
+pub use ticketing_input::address;

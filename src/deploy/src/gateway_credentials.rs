@@ -47,7 +47,7 @@ pub(crate) fn token(state: &State, name: &str, own: &[u8]) -> Vec<u8> {
 
 /// Returns `None` if the state directory has no usable secret yet.
 pub(crate) fn secret(state: &State) -> Option<AuthToken> {
-    AuthToken::new(state.text(SECRET_FILE).trim().as_bytes(), SECRET_FILE).ok()
+    AuthToken::new(state.text(SECRET_FILE).as_bytes(), SECRET_FILE).ok()
 }
 
 /// The credentials that the inventory has given to gateways, unless they were made for gateways.
@@ -57,7 +57,9 @@ fn applications(state: &State) -> impl Iterator<Item = &str> {
 }
 
 fn derive_token(secret: &AuthToken, application_token: &[u8]) -> Vec<u8> {
-    let token = hex::encode(secret.derive(application_token.trim_ascii()));
+    // `check-config` reports an invalid token before any host gets it.
+    let application_token = ticketing_input::token::parse(application_token).unwrap_or_default();
+    let token = hex::encode(secret.derive(&application_token));
     format!("{token}\n").into()
 }
 

@@ -98,10 +98,10 @@ impl Goal {
             );
         };
         let invalid = |error| format!("invalid HOST: {error}");
-        let new_host = entry.split_whitespace().next();
+        let new_host = Node::host_in(entry).map_err(invalid)?;
         // The inventory may list the new host already, after an edit or an interrupted run.
         let recorded = match state.pending(slot) {
-            Some(pending) if Some(pending.host) == new_host => {
+            Some(pending) if pending.host == new_host => {
                 let earlier = format!("{} {}", pending.host, pending.options);
                 self.inventory = before.with_node(slot, &earlier).map_err(invalid)?;
                 Some(pending.old_login)

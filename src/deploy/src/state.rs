@@ -15,6 +15,7 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use ticketing_input::file::decode;
 use ticketing_node::config::Origin;
 use ticketing_raftlog::{ClusterId, NodeId};
 
@@ -107,7 +108,7 @@ impl State {
     }
 
     fn parse_cluster(json: &[u8]) -> Option<Self> {
-        let file: ClusterFile = serde_json::from_slice(json).ok()?;
+        let file: ClusterFile = serde_json::from_str(decode(json).ok()?).ok()?;
         let (mut nodes, size) = (Vec::new(), file.node_ids.len());
         let added = file.added.iter().map(|node| (node.slot, &node.node_id));
         for (slot, id) in file.node_ids.iter().enumerate().chain(added) {
@@ -143,7 +144,7 @@ impl State {
     /// A file that is missing, or is not text, counts as empty.
     pub fn text(&self, path: &str) -> &str {
         let bytes = self.files.get(path).map_or(&[][..], Vec::as_slice);
-        str::from_utf8(bytes).unwrap_or_default()
+        decode(bytes).unwrap_or_default()
     }
 
     /// The names and contents of the files in a subdirectory.

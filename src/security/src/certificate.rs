@@ -1,18 +1,21 @@
 //! Reads certificate files and checks their validity periods.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 use ticketing_console::time::rfc3339_seconds;
-use yasna::parse_der;
+use ticketing_input::certificate::Certificate;
 
-use super::{files, pem};
+use super::files;
 
 /// A certificate that expires within this time causes warnings.
 const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
+
+/// More certificates than any client follows from a leaf to its root.
+const PATH_LENGTH_MAX: usize = 10;
 
 const RENEW: &str = "renew it (see `ticketing cluster renew-certs --help`)";
 
@@ -54,67 +57,87 @@ impl Expiry {
 /// A PEM file with at least one certificate.
 #[derive(Debug)]
 pub struct CertificateFile {
-    pub(super) der: Vec<CertificateDer<'static>>,
-    fields: Vec<Fields>,
+    pub(super) certificates: Vec<Certificate>,
     pub(super) path: PathBuf,
-}
-
-#[derive(Debug)]
-struct Fields {
-    subject: Vec<u8>,
-    issuer: Vec<u8>,
-    public_key: Vec<u8>,
-    not_before: SystemTime,
-    not_after: SystemTime,
 }
 
 impl CertificateFile {
     /// `what` describes the file in errors.
     pub fn read(what: &str, path: &Path) -> Result<Self, String> {
-        let shown = path.display();
-        let der = CertificateDer::pem_slice_iter(&files::read(what, path)?)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|error| format!("{what} {shown}: {}", pem::describe(&error)))?;
-        if der.is_empty() {
-            return Err(format!(
-                "{what} {shown} contains no certificate; it must be PEM, with the leaf certificate \
-                 first"
-            ));
-        }
-        let fields = der.iter().map(Fields::parse).collect::<Option<_>>();
-        let fields =
-            fields.ok_or_else(|| format!("{what} {shown} is not valid X.509; replace it"))?;
+        let certificates = Certificate::all_in(&files::read(what, path)?)
+            .map_err(|error| format!("{what} {}: {error}", path.display()))?;
         Ok(Self {
-            der,
-            fields,
+            certificates,
             path: path.to_owned(),
         })
+    }
+
+    pub(super) fn leaf(&self) -> &Certificate {
+        &self.certificates[0]
+    }
+
+    pub(super) fn der(&self) -> Vec<CertificateDer<'static>> {
+        let all = self.certificates.iter();
+        all.map(|certificate| certificate.der.clone()).collect()
     }
 
     /// Whether some public key has a certificate in both files.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
-        self.fields
-            .iter()
-            .any(|it| other.expiry_of(&it.public_key).is_some())
+        let keys = BTreeSet::from_iter(self.certificates.iter().map(|own| &own.public_key));
+        let mut others = other.certificates.iter();
+        others.any(|certificate| keys.contains(&certificate.public_key))
     }
 
-    /// Checks that every certificate of a chain is valid now, and returns the first expiry.
-    pub(super) fn check_chain(&self, role: &str) -> Result<Expiry, String> {
-        let expiries = self.fields.iter().map(|it| self.check(role, it));
-        let first = expiries.min_by_key(seconds_if_valid);
-        first.expect("the file has a certificate")
+    /// Checks that the leaf and its issuer are valid now, and returns the first expiry on the way to the root.
+    ///
+    /// Any other certificate may have expired, as CAs' old roots and cross-signatures do. It is then removed,
+    /// because some clients would stumble over it, unless it links the leaf to a root: only a client knows whether it
+    /// needs that link.
+    pub(super) fn check_chain(&mut self, role: &str) -> Result<Expiry, String> {
+        let now = SystemTime::now();
+        let path = self.path_to_root(now);
+        let mut first = self.check(role, self.leaf())?;
+        for (depth, &index) in path.iter().enumerate().skip(1) {
+            let issuer = &self.certificates[index];
+            match self.check(role, issuer) {
+                Ok(expiry) if expiry.expires_at_s < first.expires_at_s => first = expiry,
+                Err(error) if depth == 1 && !issuer.is_root() => return Err(error),
+                _ => {}
+            }
+        }
+        let all = std::mem::take(&mut self.certificates).into_iter();
+        self.certificates = all
+            .enumerate()
+            .filter(|(index, own)| own.is_valid_at(now) || path.contains(index) && !own.is_root())
+            .map(|(_, certificate)| certificate)
+            .collect();
+        Ok(first)
+    }
+
+    /// The indexes of the leaf and its successive issuers. Of an issuer's certificates, the valid one that lasts
+    /// longest counts.
+    fn path_to_root(&self, now: SystemTime) -> Vec<usize> {
+        let issuer_of = |&index: &usize| {
+            let own = &self.certificates[index];
+            let all = self.certificates.iter().enumerate();
+            all.filter(|(_, ca)| ca.subject == own.issuer && !own.is_root())
+                .max_by_key(|(_, ca)| (ca.is_valid_at(now), ca.not_after))
+                .map(|(index, _)| index)
+        };
+        let path = std::iter::successors(Some(0), issuer_of);
+        path.take(PATH_LENGTH_MAX).collect()
     }
 
     /// Checks that this CA bundle has a valid certificate for an issuer of `chain`, and returns the
     /// last expiry among those. Other CAs are ignored, because they come and go during a rotation.
     pub(super) fn check_issuer_of(&self, chain: &Self, role: &str) -> Result<Expiry, String> {
-        let is_issuer = |ca: &&Fields| chain.fields.iter().any(|it| it.issuer == ca.subject);
+        let issuers = BTreeSet::from_iter(chain.certificates.iter().map(|own| &own.issuer));
         let expiries = self
-            .fields
+            .certificates
             .iter()
-            .filter(is_issuer)
-            .map(|it| self.check(role, it));
+            .filter(|ca| issuers.contains(&ca.subject))
+            .map(|ca| self.check(role, ca));
         expiries.max_by_key(seconds_if_valid).ok_or_else(|| {
             let (bundle, chain) = (self.path.display(), chain.path.display());
             format!("{bundle} lacks the CA that issued {chain}; append that CA's certificate")
@@ -123,20 +146,16 @@ impl CertificateFile {
 
     /// When the certificate with this DER-encoded public key expires, if the file has one.
     pub fn expiry_of(&self, public_key: &[u8]) -> Option<SystemTime> {
-        Some(
-            self.fields
-                .iter()
-                .find(|it| it.public_key == public_key)?
-                .not_after,
-        )
+        let mut all = self.certificates.iter();
+        Some(all.find(|own| own.public_key == public_key)?.not_after)
     }
 
-    fn check(&self, role: &str, fields: &Fields) -> Result<Expiry, String> {
-        let Fields {
+    fn check(&self, role: &str, certificate: &Certificate) -> Result<Expiry, String> {
+        let Certificate {
             not_before,
             not_after,
             ..
-        } = fields;
+        } = certificate;
         let (now, file) = (SystemTime::now(), self.path.display().to_string());
         let name = format!("the {role} certificate {file}");
         if now < *not_before {
@@ -164,43 +183,4 @@ impl CertificateFile {
 /// A sort key that puts invalid certificates first.
 fn seconds_if_valid(checked: &Result<Expiry, String>) -> Option<i64> {
     Some(checked.as_ref().ok()?.expires_at_s)
-}
-
-impl Fields {
-    /// Reads the fields of a `TBSCertificate` (RFC 5280, section 4.1). rustls verifies the rest.
-    fn parse(der: &CertificateDer<'_>) -> Option<Self> {
-        const VERSION_TAG: u8 = 0xa0;
-        let fields = sequence(sequence(der)?.first()?)?;
-        let has_version = fields.first()?.starts_with(&[VERSION_TAG]);
-        let [
-            _serial,
-            _algorithm,
-            issuer,
-            validity,
-            subject,
-            public_key,
-            ..,
-        ] = &fields[usize::from(has_version)..]
-        else {
-            return None;
-        };
-        let validity = sequence(validity)?;
-        Some(Self {
-            subject: subject.clone(),
-            issuer: issuer.clone(),
-            public_key: public_key.clone(),
-            not_before: time(validity.first()?)?,
-            not_after: time(validity.last()?)?,
-        })
-    }
-}
-
-fn sequence(der: &[u8]) -> Option<Vec<Vec<u8>>> {
-    parse_der(der, |it| it.collect_sequence_of(|item| item.read_der())).ok()
-}
-
-fn time(der: &[u8]) -> Option<SystemTime> {
-    let time = parse_der(der, |it| Ok(*it.read_utctime()?.datetime()))
-        .or_else(|_| parse_der(der, |it| Ok(*it.read_generalized_time()?.datetime())));
-    Some(time.ok()?.into())
 }

@@ -6,24 +6,42 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
+use rustls::pki_types::PrivateKeyDer;
 use ticketing_console::redact;
 use ticketing_core::auth::token::AuthToken;
+use ticketing_input::{file, pem};
 
 /// Reads a file. `what` describes it in errors.
 ///
 /// # Errors
 /// A message with the path, the cause and a remedy.
 pub fn read(what: &str, path: &Path) -> Result<Vec<u8>, String> {
-    fs::read(path).map_err(|error| unreadable(what, path, &error))
+    file::read(path).map_err(|error| unreadable(what, path, &error))
+}
+
+/// Reads a text file.
+///
+/// # Errors
+/// As [`read`], and when it is not UTF-8.
+pub fn read_text(what: &str, path: &Path) -> Result<String, String> {
+    file::read_text(path).map_err(|error| unreadable(what, path, &error))
+}
+
+/// Reads the private key in a PEM file that only its owner may read.
+///
+/// # Errors
+/// As [`read`], and when others may read it, or it has no usable key.
+pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    pem::private_key(&read_secret("key file", path)?)
+        .map_err(|error| format!("key file {}: {error}", path.display()))
 }
 
 /// Reads a file that only its owner may read, and also its group if the owner is root.
-///
-/// # Errors
-/// As [`read`], and when others may read it.
-pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
+fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
     let metadata = fs::metadata(path).map_err(|error| unreadable(what, path, &error))?;
     let mode = metadata.mode();
+    // A file that is too large is the wrong one, whatever its mode.
+    let bytes = read(what, path)?;
     if metadata.is_file() && !is_private(mode, metadata.uid()) {
         let shown = path.display();
         return Err(format!(
@@ -32,7 +50,7 @@ pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
             mode & 0o7777
         ));
     }
-    read(what, path)
+    Ok(bytes)
 }
 
 /// Whether a second read of the file would block or find nothing.
@@ -46,10 +64,10 @@ fn is_private(mode: u32, owner: u32) -> bool {
     mode & if owner == 0 { 0o037 } else { 0o077 } == 0
 }
 
-/// Reads a token from a file that [`read_secret`] accepts.
+/// Reads a token from a file that only its owner may read.
 ///
 /// # Errors
-/// As [`read_secret`], and when the token is too short.
+/// As [`read`], and when others may read it, or the token is invalid.
 pub fn read_token(path: &Path) -> Result<AuthToken, String> {
     let bytes = read_secret("token file", path)?;
     AuthToken::new(&bytes, &format!("file {}", path.display()))
@@ -92,6 +110,9 @@ fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
              directories (the systemd units hide /home and /root)"
         }
         io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => "the path must name a file",
+        io::ErrorKind::FileTooLarge => "check that it is the right file",
+        // The error has its own remedy.
+        io::ErrorKind::InvalidData => return format!("{what} {}: {error}", path.display()),
         _ => "check the disk",
     };
     // Prefer the name of the flag or the setting, if `redact::watch_path` has been told it.

@@ -6,7 +6,7 @@
 pub mod auth_log;
 pub mod certificate;
 pub mod files;
-pub mod pem;
+mod identity;
 pub mod rebinding;
 pub mod renewal;
 pub mod tls;

@@ -3,20 +3,20 @@
 //! Clients and peers authenticate with their token inside the TLS session. Peers can also be
 //! required to present certificates.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use ticketing_core::address::Host;
 
 use super::certificate::{CertificateFile, Expiry};
+use super::files;
+use super::identity::{Identity, IdentityFiles};
 use super::renewal::Renewable;
-use super::{files, pem};
 
 /// The first byte of a TLS connection. No HTTP method starts with it.
 pub const TLS_HANDSHAKE: u8 = 22;
@@ -24,6 +24,8 @@ pub const TLS_HANDSHAKE: u8 = 22;
 /// Why a port that has TLS refuses a request, whether its token is right or wrong.
 pub const TOKEN_WITHOUT_TLS: &str = "a token was sent without TLS, and this port requires TLS for tokens; use \
     https://, and change the token if another process or the network may have seen it";
+
+const CLIENT_PORT: &str = "client";
 
 /// The server side of TLS.
 #[derive(Clone, Debug)]
@@ -60,17 +62,40 @@ impl Acceptor {
     /// # Errors
     /// A message with the file, the cause and a remedy.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, String> {
-        Self::named("client", certificate, key)
+        Self::named(CLIENT_PORT, certificate, key)
     }
 
     /// Like [`Self::from_files`]. Messages call the certificate by the `name` of its port.
     pub fn named(name: &'static str, certificate: &Path, key: &Path) -> Result<Self, String> {
         let own = Identity::from_files(name, certificate, key)?;
+        // A gateway's callers have rules of their own.
+        if name == CLIENT_PORT {
+            own.check_for_libraries()?;
+        }
         let config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("TLS: {error}"))?
             .with_no_client_auth();
-        own.into_server(config)
+        Self::new(own, config)
+    }
+
+    fn new(
+        own: Identity,
+        config: rustls::ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
+    ) -> Result<Self, String> {
+        let mut config = config
+            .with_single_cert(own.chain.der(), own.key.clone_key())
+            .map_err(|error| format!("{own}: {error}; replace the certificate"))?;
+        // Connections last, so sessions are rarely resumed, and all shards would share the cache's
+        // lock.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(Self {
+            config: Arc::new(config),
+            expiry: own.expiry,
+            chain: own.chain.der(),
+            files: own.files,
+        })
     }
 
     /// When the certificate chain expires.
@@ -111,6 +136,19 @@ pub struct PeerTls {
     host: Option<Host>,
 }
 
+/// Why peers would not accept a node's certificate.
+#[derive(Debug, thiserror::Error)]
+enum Rejection {
+    #[error("it is a CA's certificate")]
+    IsCa,
+    #[error("its extendedKeyUsage lacks clientAuth, which public CAs omit")]
+    NoClientAuth,
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error("{0}")]
+    Other(String),
+}
+
 impl Renewable for PeerTls {
     fn reread(&self) -> Option<Result<Self, String>> {
         let (files, authority) = (self.accept.files.unless_piped()?, &self.authority.path);
@@ -128,7 +166,7 @@ impl Renewable for PeerTls {
     }
 
     fn certificates(&self) -> Vec<CertificateDer<'static>> {
-        [&self.accept.chain[..], &self.authority.der].concat()
+        [self.accept.chain.clone(), self.authority.der()].concat()
     }
 }
 
@@ -145,11 +183,19 @@ impl PeerTls {
         mutual: bool,
     ) -> Result<Self, String> {
         let own = Identity::from_files("peer", certificate, key)?;
+        own.check_for_libraries()?;
         let bundle = CertificateFile::read("CA certificate file", authority)?;
         let authority_expiry = bundle.check_issuer_of(&own.chain, "peer_ca")?;
         let shown = format!("{own} and CA {}", authority.display());
-        Self::new(own, bundle, authority_expiry, mutual).map_err(|error| {
-            format!("{shown}: {error}; peers would reject this node, so replace the certificate")
+        Self::new(own, bundle, authority_expiry, mutual).map_err(|rejection| {
+            let remedy = match rejection {
+                Rejection::IsCa => {
+                    "issue one with `openssl req -addext basicConstraints=critical,CA:FALSE`"
+                }
+                Rejection::NoClientAuth => "set mutual = false, or issue one that has it",
+                Rejection::Tls(_) | Rejection::Other(_) => "replace the certificate",
+            };
+            format!("{shown}: {rejection}; peers would reject this node, so {remedy}")
         })
     }
 
@@ -159,14 +205,18 @@ impl PeerTls {
         bundle: CertificateFile,
         authority_expiry: Expiry,
         mutual: bool,
-    ) -> Result<Self, Box<dyn std::error::Error>> {
+    ) -> Result<Self, Rejection> {
+        if own.chain.leaf().is_ca {
+            return Err(Rejection::IsCa);
+        }
         let mut roots = RootCertStore::empty();
-        bundle.der.iter().try_for_each(|ca| roots.add(ca.clone()))?;
+        bundle.der().into_iter().try_for_each(|ca| roots.add(ca))?;
         let (roots, now) = (Arc::new(roots), UnixTime::now());
-        let (leaf, intermediates) = (own.chain.der[0].clone(), &own.chain.der[1..]);
+        let chain = own.chain.der();
+        let (leaf, intermediates) = (&chain[0], &chain[1..]);
         let algorithms = provider().signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(
-            &(&leaf).try_into()?,
+            &leaf.try_into()?,
             &roots,
             intermediates,
             now,
@@ -177,8 +227,11 @@ impl PeerTls {
         let server = if mutual {
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
-                    .build()?;
-            verifier.verify_client_cert(&leaf, intermediates, now)?;
+                    .build()
+                    .map_err(|error| Rejection::Other(error.to_string()))?;
+            // The chain has passed as a server's, so only its purpose can be wrong.
+            let verified = verifier.verify_client_cert(leaf, intermediates, now);
+            verified.map_err(|_| Rejection::NoClientAuth)?;
             server.with_client_cert_verifier(verifier)
         } else {
             server.with_no_client_auth()
@@ -186,11 +239,11 @@ impl PeerTls {
         let mut connect = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
-            .with_client_auth_cert(own.chain.der.clone(), own.key.clone_key())?;
+            .with_client_auth_cert(chain, own.key.clone_key())?;
         // A resumed session would skip the check of the peer's certificate.
         connect.resumption = Resumption::disabled();
         Ok(Self {
-            accept: own.into_server(server)?,
+            accept: Acceptor::new(own, server).map_err(Rejection::Other)?,
             connect: Arc::new(connect),
             authority: Arc::new(bundle),
             authority_expiry,
@@ -249,74 +302,6 @@ impl PeerTls {
     #[must_use]
     pub fn outbound(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.connect)
-    }
-}
-
-/// A certificate chain and its key.
-struct Identity {
-    chain: CertificateFile,
-    expiry: Expiry,
-    key: PrivateKeyDer<'static>,
-    files: IdentityFiles,
-}
-
-#[derive(Clone, Debug)]
-struct IdentityFiles {
-    role: &'static str,
-    certificate: PathBuf,
-    key: PathBuf,
-}
-
-impl IdentityFiles {
-    fn unless_piped(&self) -> Option<&Self> {
-        Some(self).filter(|it| !files::is_pipe(&it.certificate) && !files::is_pipe(&it.key))
-    }
-}
-
-impl std::fmt::Display for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (certificate, key) = (self.files.certificate.display(), self.files.key.display());
-        write!(f, "certificate {certificate} with key {key}")
-    }
-}
-
-impl Identity {
-    fn from_files(role: &'static str, certificate: &Path, key: &Path) -> Result<Self, String> {
-        let chain = CertificateFile::read("certificate file", certificate)?;
-        let files = IdentityFiles {
-            role,
-            certificate: certificate.to_owned(),
-            key: key.to_owned(),
-        };
-        let key_shown = key.display();
-        let bytes = files::read_secret("key file", key)?;
-        let key = PrivateKeyDer::from_pem_slice(&bytes)
-            .map_err(|error| format!("key file {key_shown}: {}", pem::describe(&error)))?;
-        Ok(Self {
-            expiry: chain.check_chain(role)?,
-            chain,
-            key,
-            files,
-        })
-    }
-
-    fn into_server(
-        self,
-        config: rustls::ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
-    ) -> Result<Acceptor, String> {
-        let mut config = config
-            .with_single_cert(self.chain.der.clone(), self.key.clone_key())
-            .map_err(|error| format!("{self}: {error}"))?;
-        // Connections last, so sessions are rarely resumed, and all shards would share the cache's
-        // lock.
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
-        Ok(Acceptor {
-            config: Arc::new(config),
-            expiry: self.expiry,
-            chain: self.chain.der,
-            files: self.files,
-        })
     }
 }
 

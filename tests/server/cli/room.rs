@@ -220,7 +220,7 @@ fn a_bad_command_names_the_remedy_and_changes_nothing() {
         ("set a --rate 600", "600/min"),
         ("set a --rate 0/min", "ticketing room pause"),
         ("set a --rate 600001/min", "1/min to 600000/min"),
-        ("set a --rate 90/h", "whole visitors"),
+        ("set a --rate 90/h", "a whole number per minute"),
         ("set a --rate NaN/s", "1/min to 600000/min"),
         ("set a --session 30", "like 30m"),
         ("set a --rate 1/s --session 25h", "1s to 86400s"),

@@ -104,7 +104,7 @@ fn usage_errors_exit_with_code_2_and_change_nothing() {
         ("lock --lease -1s", "1s to 250s"),
         ("lock --lease 30ms", "1s to 250s"),
         ("lock --lease 1500ms", "in whole seconds"),
-        ("lock --wait soon", "like 30s or 5ms"),
+        ("lock --wait soon", "like 30s, 5ms or 1h30m"),
         ("lock --wait 18446744073709551615s1000ms", "0s to 255s"),
         ("lock k --connect 127.0.0.1:1 true", "--"),
         (

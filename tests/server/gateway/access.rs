@@ -264,7 +264,7 @@ fn mistakes_stop_the_start() {
         ("--no-resume", Some(""), EXIT_USAGE, "at least 16"),
         (
             "--no-resume",
-            Some("a-token-from-windows\r\n"),
+            Some("a token with spaces"),
             EXIT_USAGE,
             "HTTP header",
         ),

@@ -105,11 +105,7 @@ fn set_mode(path: &Path, mode: u32) {
 fn rejects_malformed_addresses() {
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
-    let remedy = [
-        "\"tcp://localhost:5225\"",
-        "127.0.0.1:5225",
-        "is not a host and port",
-    ];
+    let remedy = ["\"tcp://localhost:5225\"", "node-1:5225", "is a URL"];
     for flag in ["--listen", "--admin"] {
         let mut command = ticketing();
         command.args(["serve", flag, "tcp://localhost:5225", "--data-dir"]);

@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use ticketing_input::address::AddressError;
+use ticketing_input::token::TokenError;
 use ticketing_protocol::limits::{CLIENT_NAME_MAX_BYTES, CLIENT_TOKEN_MIN_BYTES};
 
 use crate::limits::{MAX_PENDING_MAX, SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN};
@@ -12,7 +14,7 @@ use crate::limits::{MAX_PENDING_MAX, SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN};
 #[non_exhaustive]
 pub enum ConfigError {
     /// Not `host:port`.
-    #[error("address {address:?}: {reason}; expected host:port, with an IPv6 host in brackets")]
+    #[error("address {address:?} {reason}")]
     Address {
         /// The address.
         address: String,
@@ -36,6 +38,9 @@ pub enum ConfigError {
         /// The token's length.
         bytes: usize,
     },
+    /// A token that was saved as UTF-16.
+    #[error("the client token {}", TokenError::Utf16)]
+    TokenUtf16,
     /// No client token was set, but a non-loopback address requires one.
     #[error("no client token, and {address:?} is not a loopback address: set the token")]
     TokenMissing {
@@ -51,7 +56,7 @@ pub enum ConfigError {
         error: std::io::Error,
     },
     /// A CA file without a usable certificate.
-    #[error("{}: {reason}: a CA file must contain one or more PEM certificates", .path.display())]
+    #[error("CA file {}: {reason}", .path.display())]
     CaFile {
         /// The file.
         path: PathBuf,
@@ -70,11 +75,7 @@ pub enum ConfigError {
     #[error("max_pending is {0}, but must be 1 to {MAX_PENDING_MAX}")]
     MaxPending(usize),
     /// A file that is not a valid `client.toml`.
-    #[error(
-        "{}, line {line}: {reason}; a client config has only connect, identity, tls_ca, \
-         token_file and resume",
-        .path.display()
-    )]
+    #[error("{}, line {line}: {reason}", .path.display())]
     Syntax {
         /// The file.
         path: PathBuf,
@@ -106,4 +107,24 @@ pub enum ConfigError {
     /// The operating system refused the client its own thread.
     #[error("cannot start the client's thread: {0}")]
     Thread(std::io::Error),
+}
+
+#[doc(hidden)]
+impl From<AddressError> for ConfigError {
+    fn from(error: AddressError) -> Self {
+        Self::Address {
+            address: error.shown,
+            reason: error.reason,
+        }
+    }
+}
+
+#[doc(hidden)]
+impl From<TokenError> for ConfigError {
+    fn from(error: TokenError) -> Self {
+        match error {
+            TokenError::TooShort { bytes } => Self::TokenTooShort { bytes },
+            TokenError::Utf16 => Self::TokenUtf16,
+        }
+    }
 }

@@ -3,6 +3,9 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use serde::de::{Deserialize as _, Deserializer, Error as _};
+use ticketing_input::file::read_text;
+use ticketing_input::toml;
 use ticketing_protocol::redact;
 
 use super::{Builder, ConfigError};
@@ -16,10 +19,13 @@ pub struct ConfigFile {
     /// The server's address, or any of the cluster's addresses.
     pub connect: Vec<String>,
     /// The cluster's fingerprint; `None` for a single server.
+    #[serde(default, deserialize_with = "not_empty")]
     pub identity: Option<String>,
     /// See [`Builder::tls_ca`].
+    #[serde(default, deserialize_with = "not_empty")]
     pub tls_ca: Option<PathBuf>,
     /// See [`Builder::token_file`].
+    #[serde(default, deserialize_with = "not_empty")]
     pub token_file: Option<PathBuf>,
     /// See [`Builder::resume`].
     pub resume: Option<bool>,
@@ -32,18 +38,14 @@ impl ConfigFile {
     /// The file cannot be read or is not a client config.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let text = std::fs::read_to_string(path).map_err(|error| ConfigError::File {
+        let text = read_text(path).map_err(|error| ConfigError::File {
             path: redact::path(path, "config file"),
             error,
         })?;
-        // Do not display the TOML error itself: it quotes the line, which might contain a secret.
-        let mut file: Self = toml::from_str(&text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            ConfigError::Syntax {
-                path: path.to_owned(),
-                line: before.filter(|&byte| byte == b'\n').count() + 1,
-                reason: without_value(error.message()),
-            }
+        let mut file: Self = toml::parse(&text).map_err(|error| ConfigError::Syntax {
+            path: path.to_owned(),
+            line: error.line,
+            reason: error.reason,
         })?;
         let base = path.parent().unwrap_or(Path::new(""));
         for path in file.tls_ca.iter_mut().chain(&mut file.token_file) {
@@ -88,15 +90,10 @@ impl fmt::Debug for ConfigFile {
     }
 }
 
-/// Removes the offending value from a type error, since it might be a misplaced secret.
-fn without_value(message: &str) -> String {
-    match message.rsplit_once(", expected ") {
-        Some((found, expected)) if found.starts_with("invalid type") => {
-            format!(
-                "the value must be {}",
-                expected.replace("a sequence", "a list in [brackets]")
-            )
-        }
-        _ => redact::serde_message(message),
+/// An empty value is usually an unset variable of a template.
+fn not_empty<'de, D: Deserializer<'de>, T: From<String>>(value: D) -> Result<Option<T>, D::Error> {
+    match String::deserialize(value)? {
+        text if text.is_empty() => Err(D::Error::custom("the value is empty; set it or remove it")),
+        text => Ok(Some(text.into())),
     }
 }

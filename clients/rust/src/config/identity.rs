@@ -29,7 +29,7 @@ impl FromStr for Fingerprint {
 
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let mut bytes = [0; FINGERPRINT_LEN];
-        let (pairs, rest) = text.as_bytes().as_chunks::<2>();
+        let (pairs, rest) = text.trim().as_bytes().as_chunks::<2>();
         if pairs.len() != FINGERPRINT_LEN || !rest.is_empty() {
             return Err(ConfigError::Fingerprint);
         }

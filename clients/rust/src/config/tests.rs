@@ -31,7 +31,7 @@ fn neither_errors_nor_debug_output_quote_a_misplaced_secret() {
         texts.push(format!("{:?}", ConfigFile::load(&file)));
     }
     texts.push(format!("{:?}", ConfigFile::load(&token)));
-    texts.push(format!("{:?}", host_of(&token)));
+    texts.push(format!("{:?}", parse_address(&token)));
     let numbers = format!("{:?}", &token.as_bytes()[..8]);
     for text in texts {
         assert!(!text.contains(&token[..8]), "{text}");
@@ -47,7 +47,7 @@ fn validates_addresses() {
         "[::1]:65535",
         "a.example:5225",
     ] {
-        assert!(host_of(good).is_ok(), "{good}");
+        assert!(parse_address(good).is_ok(), "{good}");
     }
     for bad in [
         "",
@@ -62,22 +62,21 @@ fn validates_addresses() {
         "[::1]5225",
         "[host]:1",
         "ho st:1",
-        "host:1\n",
+        "127.1:1",
         "a:b:1",
     ] {
-        assert!(
-            matches!(host_of(bad), Err(ConfigError::Address { .. })),
-            "{bad:?}"
-        );
+        assert!(parse_address(bad).is_err(), "{bad:?}");
     }
-    let error = host_of("tcp://me:secret@host:1").unwrap_err().to_string();
+    let error = parse_address("tcp://me:secret@host:1")
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("URL") && !error.contains("secret"),
         "{error}"
     );
-    let longest = format!("{}:1", "h".repeat(ADDRESS_MAX_BYTES - 2));
-    assert!(host_of(&longest).is_ok());
-    assert!(host_of(&format!("h{longest}")).is_err());
+    let longest = format!("{}h:1", "h.".repeat(126));
+    assert!(parse_address(&longest).is_ok());
+    assert!(parse_address(&format!("h{longest}")).is_err());
 }
 
 #[test]

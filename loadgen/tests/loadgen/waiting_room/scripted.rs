@@ -328,7 +328,7 @@ fn bad_options_name_the_remedy() {
         (
             "https://shop.invalid --tls-ca /dev/null",
             2,
-            "no CA certificate",
+            "no certificate",
         ),
     ] {
         assert_stderr(

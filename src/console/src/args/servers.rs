@@ -3,15 +3,19 @@
 //! `--config` takes a node's config or a client's. A node's config serves every command. A client's
 //! serves those that need only the client port.
 
-use std::fs;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use clap::builder::StringValueParser;
 use ticketing_client::ConfigFile;
+use ticketing_input::address::{Address, Host};
+use ticketing_input::file::read_text;
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::LogReader;
 use ticketing_raftlog::fs::Fs;
 use toml::{Table, Value};
+
+use super::values::{List, items, list};
 
 /// Flags that select the servers.
 #[derive(Clone, Debug, clap::Args)]
@@ -21,8 +25,8 @@ pub struct Servers {
     #[arg(long, value_name = "FILE", conflicts_with = "identity")]
     config: Option<PathBuf>,
     /// The server's address, or any of the cluster's addresses.
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
-    connect: Vec<String>,
+    #[arg(long, value_name = "HOST:PORT", value_parser = list(StringValueParser::new()))]
+    connect: Vec<List<String>>,
     /// The cluster's fingerprint (`ticketing cluster fingerprint`); omit for a single node.
     #[arg(long, value_name = "HEX")]
     identity: Option<String>,
@@ -58,7 +62,7 @@ impl Servers {
                 _ => ConfigFile::load(path).map_err(|error| error.to_string())?,
             },
             None => ConfigFile {
-                connect: self.connect.clone(),
+                connect: items(&self.connect),
                 identity: self.identity.clone(),
                 ..ConfigFile::default()
             },
@@ -117,7 +121,7 @@ impl ConfigKind {
 fn read(path: &Path) -> Option<(ConfigKind, Table)> {
     // Reading a pipe would leave nothing for the caller's parser.
     let path = Some(path).filter(|it| it.is_file())?;
-    let table: Table = toml::from_slice(&fs::read(path).ok()?).ok()?;
+    let table: Table = read_text(path).ok()?.parse().ok()?;
     let has_any = |keys: &[&str]| keys.iter().any(|key| table.contains_key(*key));
     if has_any(&["mode", "listen", "data_dir"]) {
         return Some((ConfigKind::Node, table));
@@ -137,14 +141,14 @@ fn fingerprint(data_dir: &Path) -> Result<String, String> {
 
 /// Replaces a wildcard host with loopback.
 fn local_address(listen: &str) -> String {
-    match listen.parse::<SocketAddr>() {
-        Ok(mut address) if address.ip().is_unspecified() => {
-            address.set_ip(match address.is_ipv4() {
-                true => Ipv4Addr::LOCALHOST.into(),
-                false => Ipv6Addr::LOCALHOST.into(),
-            });
-            address.to_string()
-        }
-        _ => listen.to_owned(),
+    let Ok(mut address) = listen.parse::<Address>() else {
+        return listen.to_owned();
+    };
+    if address.host.is_wildcard() {
+        address.host = match address.host {
+            Host::Ip(IpAddr::V6(_)) => Host::Ip(Ipv6Addr::LOCALHOST.into()),
+            _ => Host::LOOPBACK,
+        };
     }
+    address.to_string()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
-use ticketing_protocol::limits::CLIENT_TOKEN_MIN_BYTES;
+use ticketing_input::token;
 
 /// Environment variable for the client token. Takes precedence over a file.
 pub const CLIENT_TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
@@ -24,54 +24,68 @@ pub const READ_TOKEN_VARIABLE: &str = "TICKETING_READ_TOKEN";
 pub const PEER_TOKEN_VARIABLE: &str = "TICKETING_PEER_TOKEN";
 
 /// A secret whose `Debug` output is redacted.
-#[derive(Clone, PartialEq, Eq)]
-pub struct AuthToken(Arc<[u8]>);
+#[derive(Clone, Eq)]
+pub struct AuthToken {
+    secret: Arc<[u8]>,
+    /// The source without one final line feed, which a node of version 0.1 takes for the token.
+    untrimmed: Arc<[u8]>,
+}
 
 impl AuthToken {
     /// The empty token, which stands for no token being configured.
     #[must_use]
     pub fn none() -> Self {
-        Self(Arc::from([]))
+        Self::exactly(Arc::from([]))
     }
 
-    /// Creates a token, ignoring one trailing newline.
+    /// Takes the token from the contents of a file or a variable.
     ///
     /// # Errors
-    /// It is shorter than [`CLIENT_TOKEN_MIN_BYTES`]. The message names `source`.
+    /// As [`token::parse`]. The message names `source`.
     pub fn new(bytes: &[u8], source: &str) -> Result<Self, String> {
-        let bytes = bytes.strip_suffix(b"\n").unwrap_or(bytes);
-        if bytes.len() < CLIENT_TOKEN_MIN_BYTES {
-            return Err(format!(
-                "the token in {source} has {} bytes; make it at least {CLIENT_TOKEN_MIN_BYTES} \
-                 (for example: head -c 32 /dev/urandom | base64)",
-                bytes.len()
-            ));
+        match token::parse(bytes) {
+            Ok(secret) => Ok(Self {
+                secret: secret.into(),
+                untrimmed: bytes.strip_suffix(b"\n").unwrap_or(bytes).into(),
+            }),
+            Err(error) => Err(format!("the token in {source} {error}")),
         }
-        Ok(Self(Arc::from(bytes)))
+    }
+
+    fn exactly(secret: Arc<[u8]>) -> Self {
+        let untrimmed = Arc::clone(&secret);
+        Self { secret, untrimmed }
+    }
+
+    /// The tokens with which a peer that has the same file may dial. A cluster whose file has CRLF or blanks needs
+    /// the second one to upgrade from version 0.1 one node at a time.
+    pub(crate) fn as_peers_read_it(&self) -> [Self; 2] {
+        [self.clone(), Self::exactly(Arc::clone(&self.untrimmed))]
     }
 
     #[must_use]
     pub fn is_none(&self) -> bool {
-        self.0.is_empty()
+        self.secret.is_empty()
     }
 
     /// Compares with `shown` in constant time. The empty token matches nothing.
     #[must_use]
     pub fn is(&self, shown: &[u8]) -> bool {
-        !self.is_none() && bool::from(self.0.ct_eq(shown))
+        !self.is_none() && bool::from(self.secret.ct_eq(shown))
     }
 
     /// An HMAC-SHA256 of `purpose`, which reveals neither the token nor any other derived value.
     #[must_use]
     pub fn derive(&self, purpose: &[u8]) -> [u8; 32] {
-        let mac = Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes keys of any length");
+        let mac =
+            Hmac::<Sha256>::new_from_slice(&self.secret).expect("HMAC takes keys of any length");
         mac.chain_update(purpose).finalize().into_bytes().into()
     }
 
     /// The secret itself.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        &self.0
+        &self.secret
     }
 }
 
@@ -100,6 +114,12 @@ impl AuthTokens {
     }
 }
 
+impl PartialEq for AuthToken {
+    fn eq(&self, other: &Self) -> bool {
+        self.secret == other.secret
+    }
+}
+
 impl fmt::Debug for AuthToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_none() {
@@ -123,11 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn strips_one_trailing_newline() {
-        let one = AuthToken::new(b"0123456789abcdef\n", "a test").expect("long enough");
-        assert_eq!(one.bytes(), b"0123456789abcdef");
-        let two = AuthToken::new(b"0123456789abcdef\n\n", "a test").expect("long enough");
-        assert_eq!(two.bytes(), b"0123456789abcdef\n");
+    fn equals_its_untidy_copy() {
+        let [clean, copy] = ["0123456789abcdef", "\u{feff}0123456789abcdef \r\n\r\n"]
+            .map(|text| AuthToken::new(text.as_bytes(), "a test").expect("long enough"));
+        assert_eq!(clean, copy);
     }
 
     #[test]

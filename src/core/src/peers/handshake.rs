@@ -115,8 +115,9 @@ impl Peers {
             .parse_hello(remote)
             .map_err(|error| error.to_string())?;
         let tokens = self.setup.tokens.get();
-        let proves = |token: &&AuthToken| hello::verify_dialer(token.bytes(), &own, &remote, proof);
-        let token = tokens.iter().find(proves).ok_or(WRONG_TOKEN)?.clone();
+        let proves = |token: &AuthToken| hello::verify_dialer(token.bytes(), &own, &remote, proof);
+        let mut accepted = tokens.iter().flat_map(AuthToken::as_peers_read_it);
+        let token = accepted.find(proves).ok_or(WRONG_TOKEN)?;
         self.authenticated(id, Transcript { token, own, remote })
     }
 

@@ -45,15 +45,29 @@ impl Invitation {
 
     /// Decodes a token if its signature is valid. The caller must check whether it has expired or is void.
     pub fn verify(token: &str, key: &SigningKey) -> Option<Self> {
-        let mut bytes = [0; FIELD_BYTES + TAG_BYTES];
-        hex::decode_to_slice(token, &mut bytes).ok()?;
-        let (mut fields, tag) = bytes.split_at(FIELD_BYTES);
+        let bytes = decode(token)?;
+        let (fields, tag) = bytes.split_at(FIELD_BYTES);
         mac(key, fields).verify_truncated_left(tag).ok()?;
-        (!token.contains(char::is_uppercase)).then(|| Self {
+        Some(Self::of_fields(fields))
+    }
+
+    /// Decodes a token that comes from the leader.
+    pub fn unverified(token: &str) -> Option<Self> {
+        Some(Self::of_fields(&decode(token)?))
+    }
+
+    fn of_fields(mut fields: &[u8]) -> Self {
+        Self {
             serial: fields.get_u64(),
             expires_unix_s: fields.get_u32(),
-        })
+        }
     }
+}
+
+fn decode(token: &str) -> Option<[u8; FIELD_BYTES + TAG_BYTES]> {
+    let mut bytes = [0; FIELD_BYTES + TAG_BYTES];
+    hex::decode_to_slice(token, &mut bytes).ok()?;
+    (!token.contains(char::is_uppercase)).then_some(bytes)
 }
 
 /// Cookies are signed with the same key. The prefix "invitation" keeps a signature from being valid for both.

@@ -11,6 +11,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tempfile::TempDir;
 use ticketing_console::redact;
+use ticketing_input::file::read_up_to;
 use ticketing_security::files;
 
 use crate::formats::{self, Formats};
@@ -19,6 +20,9 @@ use crate::layout::{HostFile, is_version, sha256};
 use crate::state::{Files, is_token};
 use crate::step::Edit;
 use crate::{Result, bail};
+
+/// The largest binary or package, which has about 120 MiB. An operator may keep one in the state directory.
+const BINARY_MIB_MAX: u64 = 512;
 
 pub(crate) struct Local {
     /// Private, and removed at exit.
@@ -84,7 +88,7 @@ impl Local {
         if !file.is_file() {
             bail!("{name} is not a file; set BINARY to {expected}");
         }
-        let bytes = fs::read(file).map_err(at(file))?;
+        let bytes = read_up_to(file, BINARY_MIB_MAX).map_err(at(file))?;
         check_checksum(file, &bytes)?;
         let binary = if name.ends_with(".tar.gz") {
             pipe("tar -xzOf- --wildcards */bin/ticketing", &bytes)
@@ -150,7 +154,7 @@ impl Local {
             for name in list(&self.state_dir, 2)? {
                 let path = self.state_dir.join(&name);
                 if path.is_file() {
-                    files.insert(name, fs::read(&path).map_err(at(&path))?);
+                    files.insert(name, read_up_to(&path, BINARY_MIB_MAX).map_err(at(&path))?);
                 } else if name.ends_with("/data") {
                     files.insert(name, Vec::new());
                 }
@@ -260,8 +264,8 @@ fn check_checksum(file: &Path, bytes: &[u8]) -> Result {
     }
     let (text, shown, sums) = (read_text(&path)?, file.display(), path.display());
     let mut entries = text.lines().filter_map(|line| line.split_once(' '));
-    match entries.find(|(_, name)| file.ends_with(name.trim_start_matches([' ', '*']))) {
-        Some((sum, _)) if sum == sha256(bytes) => {}
+    match entries.find(|(_, name)| file.ends_with(name.trim().trim_start_matches('*'))) {
+        Some((sum, _)) if sum.eq_ignore_ascii_case(&sha256(bytes)) => {}
         Some(_) => bail!("{shown} does not match its checksum in {sums}; copy both files again"),
         None => ticketing_console::report(format_args!(
             "warning: {shown} was not checked, because {sums} does not list it"
@@ -298,7 +302,7 @@ pub(super) fn list(dir: &Path, depth: usize) -> Result<Vec<String>> {
 }
 
 pub(crate) fn read_text(path: &Path) -> Result<String> {
-    fs::read_to_string(path).map_err(at(path))
+    ticketing_input::file::read_text(path).map_err(at(path))
 }
 
 fn write(path: &Path, bytes: &[u8], mode: u32) -> Result {

@@ -6,6 +6,7 @@ mod compatibility;
 mod endpoints;
 mod gateway_credentials;
 mod inputs;
+mod inventory_forms;
 mod model;
 mod raft;
 mod releases;

@@ -34,6 +34,7 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use ticketing_client::Builder;
+use ticketing_console::args::values::{List, list};
 use ticketing_core::address::Address;
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
@@ -56,14 +57,9 @@ pub struct RoomOptions {
     /// visitor is the last address in X-Forwarded-For that is outside these networks. Everything in them must append
     /// its client's address to that header, or visitors can forge theirs. So never name a balancer that forwards only
     /// TCP; use the PROXY protocol. Name a CDN only if the proxy refuses the CDN's other customers.
-    #[arg(
-        long,
-        value_name = "CIDR",
-        requires = "rooms_listen",
-        value_delimiter = ','
-    )]
-    #[arg(value_parser = forwarded::trusted_proxy)]
-    pub trusted_proxy: Vec<IpNet>,
+    #[arg(long, value_name = "CIDR", requires = "rooms_listen")]
+    #[arg(value_parser = list(forwarded::trusted_proxy))]
+    pub trusted_proxy: Vec<List<IpNet>>,
 }
 
 /// Everything that the rooms listener needs to start.

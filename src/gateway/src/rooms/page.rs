@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
+use html5gum::{DefaultEmitter, Token, Tokenizer};
 use minijinja::{Environment, HtmlEscape, UndefinedBehavior, Value, context};
 use ticketing_core::rooms::Invitation;
 use ticketing_protocol::limits::KEY_MAX_BYTES;
@@ -69,9 +70,7 @@ impl WaitingPage {
         let Some(path) = path else {
             return Ok(Self(None));
         };
-        let template = String::from_utf8(files::read("template", &path)?)
-            .map_err(|error| format!("{error}; save it as UTF-8"))
-            .and_then(Template::parse)
+        let template = Template::parse(files::read_text("template", &path)?)
             .and_then(Template::checked)
             .map_err(|error| format!("template {}: {error}", path.display()))?;
         Ok(Self(Some((path, template))))
@@ -270,8 +269,9 @@ fn refresh_target(uri: &str) -> Option<String> {
 }
 
 fn check_markup(page: &str) -> Result<(), String> {
-    if page.matches(&*SCRIPT).count() != 1 {
-        return Err("the page must poll; put {{ polling }} into its <head>, once".to_owned());
+    if running_polling_scripts(page) != 1 {
+        return Err("the page must poll; put {{ polling }} into its <head>, once, and outside any comment or other \
+                    element".to_owned());
     }
     let page = page.to_ascii_lowercase();
     for tag in ["script", "pre", "textarea"] {
@@ -289,6 +289,26 @@ fn check_markup(page: &str) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// How many copies of the script a browser would run. In a comment or a `<title>`, for example, it is only text.
+fn running_polling_scripts(page: &str) -> usize {
+    let mut emitter = DefaultEmitter::default();
+    emitter.naively_switch_states(true);
+    let (mut copies, mut templates, mut is_in_script) = (0, 0_usize, false);
+    for Ok(token) in Tokenizer::new_with_emitter(page, emitter) {
+        let follows_script_tag = std::mem::take(&mut is_in_script);
+        match token {
+            Token::StartTag(tag) if *tag.name == b"template" => templates += 1,
+            Token::EndTag(tag) if *tag.name == b"template" => {
+                templates = templates.saturating_sub(1)
+            }
+            Token::StartTag(tag) if *tag.name == b"script" => is_in_script = templates == 0,
+            Token::String(text) if follows_script_tag && **text == SCRIPT.as_bytes() => copies += 1,
+            _ => {}
+        }
+    }
+    copies
 }
 
 fn duration(seconds: u64) -> String {
@@ -336,6 +356,29 @@ mod tests {
             assert!(
                 error.as_ref().is_some_and(|it| it.contains(expected)),
                 "{expected}: {error:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn polling_counts_only_where_a_browser_runs_it() {
+        for (open, close) in [
+            ("<!-- ", " -->"),
+            ("<!--[if IE]>", "<![endif]-->"),
+            ("<title>", "</title>"),
+            ("<noscript>", "</noscript>"),
+            ("<template>", "</template>"),
+            ("<script>", "</script>"),
+            ("<meta content='", "'>"),
+        ] {
+            let error = load(&format!("{open}{{{{ polling }}}}{close}")).err();
+            assert!(
+                error.is_some_and(|error| error.contains("must poll")),
+                "{open}"
+            );
+            assert_eq!(
+                load(&format!("{open}a{close}{{{{ polling }}}}")).err(),
+                None
             );
         }
     }

@@ -49,8 +49,8 @@ impl AdminTokens {
         problems: &mut Vec<String>,
     ) -> Self {
         Self {
-            admin: token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, problems),
-            read: token(read.as_deref(), READ_TOKEN_VARIABLE, problems),
+            admin: bearer_token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, problems),
+            read: bearer_token(read.as_deref(), READ_TOKEN_VARIABLE, problems),
             is_required,
         }
     }
@@ -123,9 +123,9 @@ impl AdminAccess {
         [admin, read]: [Option<PathBuf>; 2],
     ) -> Result<Self, Problems> {
         let mut problems = Vec::new();
-        let token = match token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, &mut problems) {
+        let token = match bearer_token(admin.as_deref(), ADMIN_TOKEN_VARIABLE, &mut problems) {
             admin if !admin.is_none() => admin,
-            _ => token(read.as_deref(), READ_TOKEN_VARIABLE, &mut problems),
+            _ => bearer_token(read.as_deref(), READ_TOKEN_VARIABLE, &mut problems),
         };
         problems
             .is_empty()
@@ -136,4 +136,18 @@ impl AdminAccess {
             })
             .ok_or(Problems(problems))
     }
+}
+
+/// Like [`token`], for one that callers send in an HTTP header.
+fn bearer_token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
+    let token = token(file, variable, problems);
+    let is_one_line = |text: &str| !text.contains(|c: char| c.is_control() && c != '\t');
+    if !str::from_utf8(token.bytes()).is_ok_and(is_one_line) {
+        let file = file.map(|path| format!("{} or ", path.display()));
+        problems.push(format!(
+            "the token in {}{variable} cannot be sent in an HTTP header; use one line of text",
+            file.unwrap_or_default()
+        ));
+    }
+    token
 }

@@ -6,14 +6,11 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use ticketing_console::redact;
 use ticketing_core::address::Address;
 use ticketing_core::auth::credentials::{Credentials, UNNAMED};
 use ticketing_core::auth::token::{AuthToken, AuthTokens, CLIENT_TOKEN_VARIABLE};
 use ticketing_raftlog::Durability;
 use ticketing_security::certificate::Expiry;
-use ticketing_security::files;
 use ticketing_security::tls::{Acceptor, PeerTls};
 
 mod admin;
@@ -27,8 +24,10 @@ mod profile;
 mod reference;
 mod resources;
 mod sections;
+mod source;
 mod tokens;
 mod topology;
+mod units;
 mod writer;
 
 pub use admin::{AdminAccess, AdminTokens};
@@ -42,6 +41,7 @@ pub use reference::reference;
 use resources::shards;
 use sections::Written;
 pub use sections::{Limits, LogConfig, RaftConfig};
+pub use source::Source;
 pub use tokens::read_token;
 use tokens::{Deleted, TokenFiles, token};
 pub use writer::{NodeConfig, Origin};
@@ -257,6 +257,7 @@ impl Config {
         memory: Option<MemoryBudget>,
     ) -> Result<Self, Problems> {
         let source = Source::read(path)?;
+        source.check_tables()?;
         let parsed: FileConfig = source.parse()?;
         let base = path.parent().unwrap_or(Path::new("."));
         let data_dirs = DataDirs::of(&parsed, base);
@@ -423,42 +424,6 @@ impl Config {
                     .to_owned(),
             );
         }
-    }
-}
-
-/// A TOML file.
-struct Source {
-    path: PathBuf,
-    text: String,
-}
-
-impl Source {
-    fn read(path: &Path) -> Result<Self, Problems> {
-        let bytes = files::read("configuration file", path).map_err(Problems::one)?;
-        let text = String::from_utf8(bytes)
-            .map_err(|_| Problems::one(format!("{}: not valid UTF-8", path.display())))?;
-        let path = path.to_owned();
-        Ok(Self { path, text })
-    }
-
-    /// An error quotes neither the offending line nor a value that might be a secret.
-    fn parse<T: DeserializeOwned>(&self) -> Result<T, Problems> {
-        if let Ok(table) = self.text.parse() {
-            redact::watch_settings(&table, self.path.parent().unwrap_or(Path::new(".")));
-        }
-        toml::from_str(&self.text).map_err(|error| {
-            let place = self.locate(error.span().map_or(0, |span| span.start));
-            Problems::one(format!(
-                "{place}: {}",
-                redact::serde_message(error.message())
-            ))
-        })
-    }
-
-    /// Names the file, and the line of a byte offset.
-    fn locate(&self, offset: usize) -> String {
-        let line = self.text[..offset].matches('\n').count() + 1;
-        format!("{}, line {line}", self.path.display())
     }
 }
 

@@ -301,6 +301,15 @@ fn peer_tls() -> Section {
     }
 }
 
+/// Every key, after the name of its table, or `None` for the top level.
+pub(super) fn all_keys() -> Vec<(Option<&'static str>, &'static str)> {
+    let keys = |section: Section| {
+        let keys = section.keys.into_iter();
+        keys.map(move |key| (section.table, key.name))
+    };
+    all_sections().into_iter().flat_map(keys).collect()
+}
+
 /// Returns the template, with optional settings commented out.
 #[must_use]
 pub fn reference() -> String {

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use ticketing_console::overrides::OVERRIDES_VARIABLE;
+use ticketing_console::redact;
 use ticketing_core::locks::limits::LEASE_MS_MAX;
 use ticketing_core::rooms::RoomLimits;
 use ticketing_raftlog::raft::Timing;
-use toml::Spanned;
+use toml::{Spanned, Value};
 
-use super::{Source, in_range};
+use super::{Source, in_range, units};
 use crate::limits::{self, HEARTBEATS_PER_ELECTION_MIN};
 
 /// Timeout of the client handshake.
@@ -23,8 +24,11 @@ const SETTINGS_GRACE_MS: u64 = 30_000;
 /// Log entries between snapshots. This bounds the replay at startup.
 const SNAPSHOT_LOG_ENTRIES: u64 = 1 << 20;
 
-/// A section as the file has it. The type is wider than every range, so that errors can give the range.
-pub(super) type Written = BTreeMap<Spanned<String>, i64>;
+/// Further unknown keys are not reported, because finding the line of each takes a pass over the file.
+const PROBLEMS_MAX: usize = 20;
+
+/// A section as the file has it.
+pub(super) type Written = BTreeMap<Spanned<String>, Value>;
 
 pub(super) struct Section {
     pub(super) name: &'static str,
@@ -74,7 +78,7 @@ macro_rules! section {
             }
 
             fn new(written: &Written) -> Self {
-                let get = |key: &str| written.get(key).copied();
+                let get = |key: &str| written.get(key).and_then(Value::as_integer);
                 Self {
                     $($key: Field::new(get(stringify!($key)), $default as i64),)+
                     $($constant: Field::new(get(stringify!($constant)), $value as i64),)*
@@ -220,18 +224,24 @@ impl Section {
         let allows_overrides = std::env::var_os(OVERRIDES_VARIABLE).is_some();
         written.retain(|key, value| {
             let name = key.get_ref().as_str();
+            let full_name = format!("{}.{name}", self.name);
             let checked = match self.settings.iter().find(|it| it.name == name) {
-                Some(it) => in_range(&format!("{}.{name}", self.name), *value, &it.range).map(drop),
+                Some(setting) => match value.as_integer() {
+                    Some(number) => in_range(&full_name, number, &setting.range).map(drop),
+                    None => Err(format!(
+                        "{}: {full_name} {}",
+                        source.locate(key.span().start),
+                        units::advice(setting, value)
+                    )),
+                },
                 None if allows_overrides && self.constants.contains(&name) => Ok(()),
+                None if problems.len() >= PROBLEMS_MAX => return false,
                 None => {
                     let known = self.settings.iter().map(|it| format!("`{}`", it.name));
                     let known = Vec::from_iter(known).join(", ");
                     let message = format!("unknown field `{name}`, expected one of {known}");
                     let place = source.locate(key.span().start);
-                    Err(format!(
-                        "{place}: {}",
-                        super::redact::serde_message(&message)
-                    ))
+                    Err(format!("{place}: {}", redact::serde_message(&message)))
                 }
             };
             checked.map_err(|problem| problems.push(problem)).is_ok()

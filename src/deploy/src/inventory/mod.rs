@@ -1,16 +1,26 @@
 //! The operator's inventory file, which `deploy/example.inventory` describes.
 
+mod words;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::{fmt, fs};
+use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
+use ticketing_console::args::values;
 use ticketing_console::redact;
 use ticketing_core::address::{Address, Host};
+use ticketing_input::file;
+use ticketing_input::toml::SyntaxError;
 use ticketing_node::config::NodeConfig;
+use ticketing_protocol::validate_key;
 use toml::Table;
 
+use self::words::Options;
 use crate::{Result, bail};
 
+/// A file with more invalid lines is probably no inventory.
+const ERRORS_MAX: usize = 20;
 /// The service's sandbox hides these directories, or does not let it write there.
 const FORBIDDEN_DATA: &str = "/home /root /tmp /var/tmp /run /dev /proc /sys /etc";
 /// The options of a `gateway` line that are passed on as flags.
@@ -64,11 +74,8 @@ pub(crate) struct Gateway {
     pub flags: Vec<String>,
 }
 
-/// The `NAME=VALUE` words after a line's host.
-struct Options<'a>(&'a [&'a str]);
-
 impl Inventory {
-    /// Also reads the files that `text` names. The error lists every invalid line.
+    /// Also reads the files that `text` names. The error lists the invalid lines.
     pub fn parse(path: &Path, text: &str) -> Result<Self> {
         let mut inventory = Self {
             path: path.to_owned(),
@@ -76,50 +83,70 @@ impl Inventory {
             state_dir: path.with_added_extension("cluster"),
             ..Self::default()
         };
-        let (mut errors, mut seen, file) = (Vec::new(), Vec::new(), path.display());
-        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
-            let words = Vec::from_iter(uncommented(line).split_whitespace());
-            if let Err(error) = inventory.add(index, &words, &mut seen) {
+        let (mut errors, mut seen, file) = (Vec::new(), BTreeMap::new(), path.display());
+        for (index, line) in text.lines().enumerate() {
+            let added =
+                words::split(line).and_then(|(words, _)| inventory.add(index, &words, &mut seen));
+            if let Err(error) = added {
                 // The line is not quoted, because the file may be a token or a key.
                 errors.push(format!("{file} line {}: invalid entry: {error}", index + 1));
             }
+            if errors.len() == ERRORS_MAX {
+                break;
+            }
         }
-        match (inventory.nodes.len(), inventory.check_conflicts()) {
+        match inventory.nodes.len() {
             _ if !errors.is_empty() => Err(errors.join("\n")),
-            (3 | 5, Ok(())) => Ok(inventory),
-            (3 | 5, Err(error)) => bail!("{file}: {error}"),
-            (count, _) => bail!("{file} lists {count} nodes; a cluster needs 3 or 5"),
+            3 | 5 => match inventory.check_conflicts() {
+                Ok(()) => Ok(inventory),
+                Err(error) => bail!("{file}: {error}"),
+            },
+            count => bail!("{file} lists {count} nodes; a cluster needs 3 or 5"),
         }
     }
 
-    /// `seen` has the earlier entries that may occur only once.
-    fn add<'a>(&mut self, index: usize, words: &[&'a str], seen: &mut Vec<[&'a str; 2]>) -> Result {
+    /// `seen` has the earlier entries that may have only one value.
+    fn add(
+        &mut self,
+        index: usize,
+        words: &[String],
+        seen: &mut BTreeMap<String, String>,
+    ) -> Result {
         let dir = self.path.parent().unwrap_or(Path::new("")).to_owned();
-        match *words {
-            [] => {}
-            ["node", ref rest @ ..] => self.nodes.push(Node::parse(index, rest)?),
-            ["gateway", ref rest @ ..] => self.gateways.push(Gateway::parse(&dir, rest)?),
-            [key, value] if seen.iter().any(|old| old[0] == key && old[1] != value) => {
-                bail!("an earlier line sets {key} too")
-            }
-            ["state" | "settings" | "ssh_config", path] if path.starts_with(['~', '$']) => {
-                bail!("~ and variables are not expanded; write the full path")
-            }
-            [key @ ("state" | "settings" | "ssh_config" | "tls"), value] => {
-                seen.push([key, value]);
-                let path = dir.join(value);
-                redact::watch_path(&path, key);
-                match (key, value) {
-                    ("state", _) => self.state_dir = path.components().collect(),
-                    ("settings", _) => self.settings = read_settings(&path)?,
-                    ("ssh_config", _) => self.ssh_config = Some(read(&path).and(Ok(path))?),
-                    (_, "on" | "off") => self.is_cleartext = value == "off",
-                    _ => bail!("expected on or off"),
+        let Some((key, rest)) = words.split_first() else {
+            return Ok(());
+        };
+        match (&*key.to_ascii_lowercase(), rest) {
+            ("node", _) => self.nodes.push(Node::parse(index, rest)?),
+            ("gateway", _) => self.gateways.push(Gateway::parse(&dir, rest)?),
+            (key @ ("state" | "settings" | "ssh_config" | "tls"), [value]) => {
+                match seen.insert(key.to_owned(), value.clone()) {
+                    None => self.set(key, value, &dir)?,
+                    Some(earlier) if earlier == *value => {}
+                    Some(_) => bail!("an earlier line sets {key} too"),
                 }
             }
             _ => bail!(
-                "expected node, gateway, or state, settings, ssh_config or tls with one value"
+                "expected node, gateway, or state, settings, ssh_config or tls with one value; put a path that has \
+                 spaces in \"quotes\""
             ),
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, key: &str, value: &str, dir: &Path) -> Result {
+        let path = dir.join(value);
+        redact::watch_path(&path, key);
+        match (key, &*value.to_ascii_lowercase()) {
+            ("tls", switch @ ("on" | "off")) => self.is_cleartext = switch == "off",
+            ("tls", _) => bail!("expected on or off"),
+            (_, "") => bail!("the path is empty; set it or remove the line"),
+            _ if value.starts_with(['~', '$']) => {
+                bail!("~ and variables are not expanded; write the full path")
+            }
+            ("state", _) => self.state_dir = path.components().collect(),
+            ("settings", _) => self.settings = read_settings(&path)?,
+            _ => self.ssh_config = Some(read(&path).and(Ok(path))?),
         }
         Ok(())
     }
@@ -132,7 +159,7 @@ impl Inventory {
                 .parse()
                 .is_ok_and(|host: Host| host.is_loopback())
         };
-        if let Some(address) = repeated(dialed.clone(), Address::eq) {
+        if let Some(address) = repeated(dialed.clone(), |address| *address) {
             bail!("{address} is listed twice");
         } else if let Some(address) = dialed.clone().find(|at| at.host.is_loopback())
             && !self.nodes.iter().all(is_local)
@@ -141,8 +168,12 @@ impl Inventory {
                 "other hosts cannot reach {address}; set client= and peer= to the node's own address"
             );
         }
-        let nodes = repeated(self.nodes.iter().map(|node| &node.login), Login::is_at);
-        let gateways = repeated(self.gateways.iter().map(|own| &own.login), Login::is_at);
+        let nodes = repeated(self.nodes.iter().map(|node| &node.login), |login| {
+            login.server()
+        });
+        let gateways = repeated(self.gateways.iter().map(|own| &own.login), |login| {
+            login.server()
+        });
         if let Some((login, kind)) = nodes.zip(Some("node")).or(gateways.zip(Some("gateway"))) {
             let host = &login.host;
             bail!("{host} is listed twice; only one {kind} per host is allowed");
@@ -161,17 +192,19 @@ impl Inventory {
 
     /// The inventory with `entry`, the end of a `node` line, in `slot`. Omitted options are kept.
     pub fn with_node(&self, slot: usize, entry: &str) -> Result<Self> {
-        let (old, mut words) = (&self.nodes[slot], Vec::from_iter(entry.split_whitespace()));
-        let (given, mut kept) = (Node::parse(old.line, &words)?, Vec::new());
+        let (old, (entry, _)) = (&self.nodes[slot], words::split(entry)?);
+        let given = Node::parse(old.line, &entry)?;
+        // No valid word of a node's line needs quotes.
+        let mut words = vec![given.login.host.clone()];
+        words.extend_from_slice(&given.options);
         for option in &old.options {
             let name = option.split_inclusive('=').next().unwrap_or_default();
-            if !words.iter().any(|word| word.starts_with(name)) {
-                kept.push(old.carry_over(option, &given)?);
+            if !given.options.iter().any(|word| word.starts_with(name)) {
+                words.push(old.carry_over(option, &given)?);
             }
         }
-        words.extend(kept.iter().map(String::as_str));
         let mut lines = Vec::from_iter(self.text.split('\n').map(str::to_owned));
-        let end = uncommented(&lines[old.line]).trim_end().len();
+        let (_, end) = words::split(&lines[old.line])?;
         lines[old.line].replace_range(..end, &format!("node {}", words.join(" ")));
         let mut new = self.clone();
         (new.text, new.nodes[slot]) = (lines.join("\n"), Node::parse(old.line, &words)?);
@@ -205,7 +238,9 @@ impl Login {
     fn new(host: &str, port: &str, user: &str) -> Result<Self> {
         let (host, user) = (host.to_owned(), user.to_owned());
         match port.parse() {
-            _ if !is_name(&host, "._:-") => bail!("missing or invalid host"),
+            _ if !is_name(&host, "._:-") => bail!(
+                "missing or invalid host; write one name or IP address, like node-1.example.com"
+            ),
             _ if !is_name(&user, "._-") => bail!("invalid user name: {}", redact::value(&user)),
             Ok(port @ 1..) => Ok(Self { host, port, user }),
             _ => bail!("invalid port: {}", redact::value(port)),
@@ -214,7 +249,11 @@ impl Login {
 
     /// Whether both have the same ssh server, as far as the names show.
     pub fn is_at(&self, other: &Self) -> bool {
-        self.host == other.host && self.port == other.port
+        self.server() == other.server()
+    }
+
+    fn server(&self) -> (String, u16) {
+        (self.host.to_ascii_lowercase(), self.port)
     }
 }
 
@@ -225,12 +264,18 @@ impl fmt::Display for Login {
 }
 
 impl Node {
-    fn parse(line: usize, words: &[&str]) -> Result<Self> {
+    /// The ssh host in `entry`, the end of a `node` line.
+    pub fn host_in(entry: &str) -> Result<String> {
+        Ok(Self::parse(0, &words::split(entry)?.0)?.login.host)
+    }
+
+    fn parse(line: usize, words: &[String]) -> Result<Self> {
         let (login, options) = Options::parse(words, "data client peer admin")?;
         let data = options.one("data")?.unwrap_or("/var/lib/ticketing");
+        let parts = Vec::from_iter(data.split('/').filter(|part| !part.is_empty()));
         // The path is inserted into the unit and the config without escaping.
-        let is_plain = |part| consists_of(part, "._-") && !matches!(part, "." | "..");
-        if !data.starts_with('/') || !data[1..].split('/').all(is_plain) {
+        let is_plain = |part: &&str| consists_of(part, "._-") && !matches!(*part, "." | "..");
+        if !data.starts_with('/') || parts.is_empty() || !parts.iter().all(is_plain) {
             let allowed = "letters, digits, dots, dashes and underscores";
             bail!(
                 "data={}: expected an absolute path of {allowed}",
@@ -245,13 +290,13 @@ impl Node {
             None => Host::dialable(&login.host).map(|host| host.with_port(port)),
         };
         Ok(Self {
-            data: data.to_owned(),
+            data: format!("/{}", parts.join("/")),
             client: dialed("client", 5225)?,
             peer: dialed("peer", 6225)?,
             admin: listener(options.one("admin")?.unwrap_or("127.0.0.1:7225"))?,
             login,
             line,
-            options: options.0.iter().map(ToString::to_string).collect(),
+            options: options.words(),
         })
     }
 
@@ -278,12 +323,14 @@ impl Node {
 }
 
 impl Gateway {
-    fn parse(dir: &Path, words: &[&str]) -> Result<Self> {
+    fn parse(dir: &Path, words: &[String]) -> Result<Self> {
         let names = format!("listen rooms credential prefix template {GATEWAY_FLAGS}");
         let (login, options) = Options::parse(words, &names)?;
         let listen = listener(options.one("listen")?.unwrap_or("127.0.0.1:8225"))?;
         let rooms = options.one("rooms")?.unwrap_or("127.0.0.1:8226");
-        let rooms = (rooms != "off").then(|| listener(rooms)).transpose()?;
+        let rooms = (!rooms.eq_ignore_ascii_case("off"))
+            .then(|| listener(rooms))
+            .transpose()?;
         let credential = options.one("credential")?.unwrap_or_default().to_owned();
         if rooms.iter().any(|rooms| rooms.port == listen.port) {
             bail!("listen= and rooms= need different ports");
@@ -293,9 +340,16 @@ impl Gateway {
         let mut flags = Vec::new();
         for name in GATEWAY_FLAGS.split(' ') {
             for value in options.all(name) {
+                let value = match name {
+                    "trusted-proxy" => values::split(value)?.join(","),
+                    _ => value.to_owned(),
+                };
                 // The flag is inserted into the unit without escaping.
-                if !consists_of(value, "./:,") {
-                    bail!("invalid value: {name}={}", redact::value(value));
+                if !consists_of(&value, "./:,") {
+                    bail!(
+                        "invalid value: {name}={}; use only letters, digits and . / : ,",
+                        redact::value(&value)
+                    );
                 }
                 flags.push(format!("--{name}={value}"));
             }
@@ -309,7 +363,7 @@ impl Gateway {
             listen,
             rooms,
             credential,
-            prefixes: options.all("prefix").map(str::to_owned).collect(),
+            prefixes: Result::from_iter(options.all("prefix").map(prefix))?,
             template: template.as_deref().map(read).transpose()?,
             flags,
         })
@@ -330,46 +384,10 @@ impl Gateway {
     }
 }
 
-impl<'a> Options<'a> {
-    /// `words` start with the host. `names` lists the options other than those of the login.
-    fn parse(words: &'a [&'a str], names: &str) -> Result<(Login, Self)> {
-        let (host, options) = words.split_first().unwrap_or((&"", &[]));
-        let is_known = |name| (names.split(' ').chain(["port", "user"])).any(|own| own == name);
-        for word in options {
-            match word.split_once('=').unwrap_or((word, "")) {
-                (name, _) if !is_known(name) => bail!("unknown setting: {}", redact::value(name)),
-                (_, "") => bail!("empty setting: {word}"),
-                _ => {}
-            }
-        }
-        let options = Self(options);
-        let (port, user) = (options.one("port")?, options.one("user")?);
-        let login = Login::new(host, port.unwrap_or("22"), user.unwrap_or("root"))?;
-        Ok((login, options))
-    }
-
-    fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
-        let value = move |word: &&'a str| word.strip_prefix(name)?.strip_prefix('=');
-        self.0.iter().filter_map(value)
-    }
-
-    fn one(&self, name: &str) -> Result<Option<&'a str>> {
-        match self.all(name).count() {
-            0 | 1 => Ok(self.all(name).next()),
-            _ => bail!("{name}= is given twice"),
-        }
-    }
-}
-
-fn uncommented(line: &str) -> &str {
-    line.split('#').next().unwrap_or_default()
-}
-
-/// The first item that is the same as an earlier one.
-fn repeated<'a, T>(all: impl Iterator<Item = &'a T>, is_same: fn(&T, &T) -> bool) -> Option<&'a T> {
-    let all = Vec::from_iter(all);
-    let repeats = |&index: &usize| all[..index].iter().any(|old| is_same(old, all[index]));
-    (0..all.len()).find(repeats).map(|index| all[index])
+/// The first item whose key is that of an earlier one.
+fn repeated<T, K: Ord>(mut all: impl Iterator<Item = T>, key: impl Fn(&T) -> K) -> Option<T> {
+    let mut seen = BTreeSet::new();
+    all.find(|item| !seen.insert(key(item)))
 }
 
 /// Whether `text` has at least one character, and only ASCII letters, digits and `others`.
@@ -391,20 +409,32 @@ fn listener(text: &str) -> Result<Address> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {
-    fs::read(path).map_err(|error| format!("cannot read the file {}: {error}", path.display()))
+    file::read(path).map_err(|error| unreadable(path, &error))
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> String {
+    format!("cannot read the file {}: {error}", path.display())
 }
 
 fn read_settings(path: &Path) -> Result<Table> {
-    let bytes = read(path)?;
-    // The error's own text quotes the line.
-    let settings = toml::from_slice(&bytes).map_err(|error| {
-        let before = bytes.iter().take(error.span().map_or(0, |span| span.start));
-        let line = before.filter(|&&byte| byte == b'\n').count() + 1;
-        let message = redact::serde_message(error.message());
-        format!("{}, line {line}: invalid TOML: {message}", path.display())
+    let text = file::read_text(path).map_err(|error| unreadable(path, &error))?;
+    let settings = ticketing_input::toml::parse(&text).map_err(|error| {
+        let SyntaxError { line, reason } = error;
+        format!("{}, line {line}: invalid TOML: {reason}", path.display())
     })?;
     match NodeConfig::reserved_key(&settings) {
         Some(key) => bail!("remove {key} from the file; make deploy sets it for each node"),
         None => Ok(settings),
+    }
+}
+
+/// Parses the value of `prefix=`.
+fn prefix(text: &str) -> Result<String> {
+    match validate_key(text.as_bytes()) {
+        _ if text.contains(',') => {
+            bail!("a comma does not separate prefixes; repeat prefix= for each")
+        }
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => bail!("no key can start with {:?}: {error}", redact::value(text)),
     }
 }

@@ -4,8 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::str::FromStr;
 use std::{fmt, io};
 
-use rustls_pki_types::{DnsName, ServerName};
+use rustls::pki_types::{DnsName, ServerName};
 use serde::{Deserialize, Serialize};
+use ticketing_protocol::limits::ADDRESS_MAX_BYTES;
 use ticketing_protocol::redact;
 
 /// An IP address or a host name. Parsing normalizes different spellings of the same host.
@@ -23,6 +24,16 @@ pub struct Address {
     pub host: Host,
     /// The TCP port. With 0, a listener gets any free port.
     pub port: u16,
+}
+
+/// Why a text is not a host or an address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{shown:?} {reason}")]
+pub struct AddressError {
+    /// The text, unless it could be a secret.
+    pub shown: String,
+    /// The rest of the sentence, with a form that works.
+    pub reason: &'static str,
 }
 
 impl Host {
@@ -121,49 +132,74 @@ impl Address {
 }
 
 impl FromStr for Host {
-    type Err = String;
+    type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let text = text.trim();
         let ip = match text.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
             Some(bare) => bare.parse::<Ipv6Addr>().map(IpAddr::V6),
             None => text.parse(),
         };
-        match ip.map(|ip| ip.to_canonical()) {
-            Ok(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => Err(format!(
-                "{ip} is not a unicast address; use one of the host's own"
-            )),
+        let reason = match ip.map(|ip| ip.to_canonical()) {
+            Ok(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
+                "is not a unicast address; use one of the host's own"
+            }
             // These addresses need an interface number, which differs from host to host.
-            Ok(IpAddr::V6(ip)) if ip.is_unicast_link_local() => Err(format!(
-                "{ip} is link-local; use a global or unique local address"
-            )),
-            Ok(ip) => Ok(Self::Ip(ip)),
-            Err(_) if DnsName::try_from(text).is_ok() => Ok(Self::Name(text.to_ascii_lowercase())),
-            Err(_) => Err(format!(
-                "{:?} is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]",
-                redact::value(text)
-            )),
-        }
+            Ok(IpAddr::V6(ip)) if ip.is_unicast_link_local() => {
+                "is link-local; use a global or unique local address"
+            }
+            Ok(ip) => return Ok(Self::Ip(ip)),
+            Err(_) if DnsName::try_from(text).is_ok() => {
+                return Ok(Self::Name(text.to_ascii_lowercase()));
+            }
+            Err(_) => {
+                "is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]"
+            }
+        };
+        Err(AddressError::new(text, reason))
     }
 }
 
 impl FromStr for Address {
-    type Err = String;
+    type Err = AddressError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let shown = redact::value(text);
-        let (host, port) = text
-            .rsplit_once(':')
-            .filter(|(host, _)| host.starts_with('[') || !host.contains(':'))
-            .ok_or_else(|| {
-                format!(
-                    "{shown:?} is not a host and port; write it like node-1:5225, 127.0.0.1:5225 or \
-                     [::1]:5225"
-                )
-            })?;
-        let port = port
-            .parse()
-            .map_err(|_| format!("{shown:?}: the port must be 0 to 65535"))?;
-        Ok(host.parse::<Host>()?.with_port(port))
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        let text = text.trim();
+        let refuse = |reason| Err(AddressError::new(text, reason));
+        if text.contains(['/', '@']) {
+            return refuse("is a URL or has a user; write only host:port, like node-1:5225");
+        }
+        if text.contains(',') {
+            return refuse("has several addresses; give one host:port at a time");
+        }
+        let parts = text.rsplit_once(':').filter(|(host, _)| {
+            !host.contains(char::is_whitespace) && (host.ends_with(']') || !host.contains(':'))
+        });
+        let Some((host, port)) = parts else {
+            return refuse(
+                "is not a host and port; write it like node-1:5225, 127.0.0.1:5225 or [::1]:5225",
+            );
+        };
+        match port.parse() {
+            Ok(number) if !port.starts_with('+') => Ok(host.parse::<Host>()?.with_port(number)),
+            _ => refuse("has an invalid port; the port must be 0 to 65535"),
+        }
+    }
+}
+
+impl AddressError {
+    #[must_use]
+    pub fn new(text: &str, reason: &'static str) -> Self {
+        // Omit the password of a URL.
+        let shown = redact::value(text.rsplit('@').next().unwrap_or_default());
+        let shown = shown.chars().take(ADDRESS_MAX_BYTES).collect();
+        Self { shown, reason }
+    }
+}
+
+impl From<AddressError> for String {
+    fn from(error: AddressError) -> Self {
+        error.to_string()
     }
 }
 
@@ -192,9 +228,9 @@ impl From<SocketAddr> for Address {
 }
 
 impl TryFrom<String> for Address {
-    type Error = String;
+    type Error = AddressError;
 
-    fn try_from(text: String) -> Result<Self, String> {
+    fn try_from(text: String) -> Result<Self, AddressError> {
         text.parse()
     }
 }
@@ -216,6 +252,7 @@ mod tests {
             ("compose_node_1:65535", "compose_node_1:65535"),
             ("[::ffff:10.0.0.1]:1", "10.0.0.1:1"),
             ("[FD00:0::1]:1", "[fd00::1]:1"),
+            (" LOCALHOST:05225\r\n", "localhost:5225"),
         ] {
             assert_eq!(Address::dialable(text).unwrap().to_string(), normalized);
         }
@@ -232,9 +269,27 @@ mod tests {
     }
 
     #[test]
+    fn errors_name_the_cause() {
+        for (text, cause) in [
+            ("https://node:1", "URL"),
+            ("me:secret@node:1", "user"),
+            ("a:1, b:1", "several"),
+            ("[::1]", "host and port"),
+            ("node:+1", "port"),
+            ("010.0.0.1:1", "valid host"),
+        ] {
+            let error = text.parse::<Address>().unwrap_err().to_string();
+            assert!(
+                error.contains(cause) && !error.contains("secret"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
     fn the_longest_address_fits_in_a_peer_frame() {
         let longest = format!("{}a:65535", "a.".repeat(126));
-        assert_eq!(longest.len(), ticketing_protocol::limits::ADDRESS_MAX_BYTES);
+        assert_eq!(longest.len(), ADDRESS_MAX_BYTES);
         assert!(Address::dialable(&longest).is_ok());
         assert!(Address::dialable(&format!("a{longest}")).is_err());
     }
