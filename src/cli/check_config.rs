@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use ticketing_client::ConfigFile;
 use ticketing_console::args::ConfigKind;
-use ticketing_node::config::{self, Config};
+use ticketing_node::config::{self, Config, Source};
 use ticketing_node::server;
 
 use self::service::{Service, UNIT};
@@ -86,7 +86,8 @@ fn check_node(file: &Path) -> Result<(), Failure> {
 fn load_node(path: &Path) -> Result<Config, Failure> {
     let config = Config::from_file(path).map_err(|problems| {
         let mut text = problems.iter().collect::<Vec<_>>().join(NEXT_PROBLEM);
-        if path.is_file() && ConfigKind::of(path).is_none() {
+        let is_toml = || Source::read(path).is_ok_and(|file| file.parse::<toml::Table>().is_ok());
+        if path.is_file() && ConfigKind::of(path).is_none() && is_toml() {
             text += "; if this is meant as a client.toml, it needs `connect = [\"HOST:PORT\"]`";
         }
         Failure::bad_usage(text)

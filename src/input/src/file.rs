@@ -6,6 +6,9 @@ use std::path::Path;
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
+/// What word processors make of quotes.
+pub const TYPOGRAPHIC_QUOTES: [char; 5] = ['“', '”', '„', '‘', '’'];
+
 /// The limit for configs, tokens, certificates and templates. A system's CA bundle has about 0.2 MiB.
 pub const MIB_MAX: u64 = 4;
 

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use ticketing_protocol::redact;
 
-use crate::file::line_at;
+use crate::file::{TYPOGRAPHIC_QUOTES, line_at};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
@@ -16,10 +16,23 @@ pub struct SyntaxError {
 /// # Errors
 /// The text is not TOML, or does not have the keys and types of `T`.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxError> {
-    toml::from_str(text).map_err(|error| SyntaxError {
-        line: line_at(text.as_bytes(), error.span().map_or(0, |span| span.start)),
-        reason: reword(error.message()),
+    toml::from_str(text).map_err(|error| {
+        let line = line_at(text.as_bytes(), error.span().map_or(0, |span| span.start));
+        let hint = hint(text.lines().nth(line - 1).unwrap_or_default());
+        let reason = reword(error.message()) + hint;
+        SyntaxError { line, reason }
     })
+}
+
+/// Names the characters that a copy from a web page or a document brings, and that look right.
+fn hint(line: &str) -> &'static str {
+    if line.contains('\u{a0}') {
+        "; replace the line's no-break space with an ordinary one"
+    } else if line.contains(TYPOGRAPHIC_QUOTES) {
+        "; replace the line's typographic quotes with \"straight ones\""
+    } else {
+        ""
+    }
 }
 
 /// Replaces the value and the Rust type in a type error.

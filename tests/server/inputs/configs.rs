@@ -114,6 +114,8 @@ fn every_command_names_the_line_of_a_syntax_error_or_a_wrong_encoding() {
             format!("client_token_file = '{TOKEN}").into_bytes(),
             "line 4",
         ),
+        ("shards\u{a0}= 8".into(), "no-break space"),
+        ("admin = “a:1”".into(), "typographic quotes"),
         (b"# Z\xfcrich".to_vec(), "line 4 is not valid UTF-8"),
     ] {
         let config = save(
@@ -132,7 +134,7 @@ fn every_command_names_the_line_of_a_syntax_error_or_a_wrong_encoding() {
             run.args(command.split(' ')).args(["--config", &config]);
             let message = assert_refused(run.args(rest.split_whitespace()), &[cause]);
             assert!(
-                !message.contains("client config") && !message.contains(TOKEN),
+                !message.contains(" client") && !message.contains(TOKEN),
                 "{message}"
             );
         }

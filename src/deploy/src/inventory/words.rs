@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 
 use ticketing_console::redact;
+use ticketing_input::file::TYPOGRAPHIC_QUOTES;
 
 use super::Login;
 use crate::{Result, bail};
@@ -17,6 +18,10 @@ pub(super) struct Options(Vec<(String, String)>);
 
 /// Splits as a shell does, but expands nothing. Also returns the length of the line without its comment.
 pub(super) fn split(line: &str) -> Result<(Vec<String>, usize)> {
+    // A comment would swallow the lines that follow.
+    if line.trim().contains('\r') {
+        bail!("a line ends in a bare CR; save the file with LF or CRLF");
+    }
     let hashes = line.match_indices('#').map(|(offset, _)| offset);
     let mut ends = hashes.take(QUOTED_HASHES_MAX).chain([line.len()]);
     let Some((words, end)) = ends.find_map(|end| Some((unquote(&line[..end])?, end))) else {
@@ -27,7 +32,7 @@ pub(super) fn split(line: &str) -> Result<(Vec<String>, usize)> {
     let is_in_word = |rest: &str| entry.ends_with(is_visible) && rest.starts_with(is_visible);
     if comment.strip_prefix('#').is_some_and(is_in_word) {
         bail!("a word has a #; put a space before a comment, or the value in \"quotes\"");
-    } else if entry.contains(['“', '”', '„', '‘', '’']) {
+    } else if entry.contains(TYPOGRAPHIC_QUOTES) {
         bail!("it has typographic quotes; use \"straight ones\"");
     } else if entry.contains(BACKSLASH) {
         bail!("it has a zero byte; save the file as UTF-8");

@@ -63,6 +63,7 @@ fn ordinary_spellings_mean_the_same() {
 #[test]
 fn an_ambiguous_entry_is_refused_with_a_spelling_that_works() {
     for (text, advice) in [
+        ("node a # b\rtls off", "LF or CRLF"),
         ("node a:2222", "port=22"),
         ("node admin@a user=root", "user= is given twice"),
         ("node a user = admin", "user=VALUE"),
