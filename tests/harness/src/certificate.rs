@@ -4,13 +4,14 @@ use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::time::SystemTime;
 
 use tempfile::TempDir;
 
+use crate::issued::from_now;
 use crate::secs;
 
-/// A self-signed certificate and its private key. The files are removed on drop.
+/// The files of a certificate and its private key, which are removed on drop. The certificate is
+/// self-signed, unless it comes from [`Issued`](crate::Issued).
 pub struct Certificate {
     /// The PEM certificate, which also serves as the CA file.
     pub file: PathBuf,
@@ -32,19 +33,21 @@ impl Certificate {
 
     /// Like [`Certificate::new`], with a validity period in seconds from now.
     pub fn valid_during(names: &str, valid_s: Range<i64>) -> Self {
-        let dir = crate::process::temp_dir();
-        let (file, key_file) = (dir.path().join("node.pem"), dir.path().join("node.key"));
         let mut params =
             rcgen::CertificateParams::new(Vec::from_iter(names.split(',').map(String::from)))
                 .expect("valid names");
-        let at = |offset_s: i64| match offset_s {
-            ..0 => SystemTime::now() - secs(offset_s.unsigned_abs()),
-            _ => SystemTime::now() + secs(offset_s.unsigned_abs()),
-        };
-        (params.not_before, params.not_after) = (at(valid_s.start).into(), at(valid_s.end).into());
+        params.not_before = from_now(valid_s.start).into();
+        params.not_after = from_now(valid_s.end).into();
         let key = rcgen::KeyPair::generate().expect("generate key");
-        fs::write(&file, params.self_signed(&key).expect("sign").pem()).expect("write certificate");
-        fs::write(&key_file, key.serialize_pem()).expect("write key");
+        let certificate = params.self_signed(&key).expect("sign");
+        Self::from_pem(&certificate.pem(), &key.serialize_pem())
+    }
+
+    pub(crate) fn from_pem(chain: &str, key: &str) -> Self {
+        let dir = crate::process::temp_dir();
+        let (file, key_file) = (dir.path().join("node.pem"), dir.path().join("node.key"));
+        fs::write(&file, chain).expect("write certificate");
+        fs::write(&key_file, key).expect("write key");
         fs::set_permissions(&key_file, fs::Permissions::from_mode(0o600)).expect("chmod");
         Self {
             file,
