@@ -67,6 +67,16 @@ class Driver:
         reply = await self.post(id, "release", keys=keys, token=token, **fields)
         return ["released" if reply["released"] else "not_current"]
 
+    async def try_config(self, id, path):
+        gateway, driver = await start_gateway(path)
+        try:
+            await driver.acquire(id, 30_000, 30_000, 0, "", "exclusive", "k")
+            await driver.release(id, id)
+        finally:
+            gateway.kill()
+            await gateway.communicate()
+        return ["done"]
+
     async def post(self, id, operation, **fields):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         self.ids_by_address["{}:{}".format(*writer.get_extra_info("sockname"))] = id
@@ -97,14 +107,22 @@ class Driver:
                 emit(self.ids_by_address[fields["from"]], "queued", fields["ahead"], "")
 
 
-async def main():
-    command = ["setpriv", "--pdeathsig", "KILL", os.environ["TEST_SERVER_BINARY"], "gateway", "--config", sys.argv[1]]
+async def start_gateway(config):
+    command = ["setpriv", "--pdeathsig", "KILL", os.environ["TEST_SERVER_BINARY"], "gateway", "--config", config]
     command += ["--listen", "127.0.0.1:0", "--log-format", "json"]
-    os.environ["RUST_LOG"] = "ticketing_gateway=debug"
     gateway = await asyncio.create_subprocess_exec(*command, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
     if not (ready := await gateway.stdout.readline()):
-        return emit(0, "error", "invalid_argument", (await gateway.stderr.read()).decode().strip())
-    driver = Driver(int(ready.rpartition(b":")[2]))
+        _, log = await gateway.communicate()
+        raise Problem({"code": "invalid", "detail": " ".join(log.decode().split())})
+    return gateway, Driver(int(ready.rpartition(b":")[2]))
+
+
+async def main():
+    os.environ["RUST_LOG"] = "ticketing_gateway=debug"
+    try:
+        gateway, driver = await start_gateway(sys.argv[1])
+    except Problem as error:
+        return emit(0, "error", "invalid_argument", error.args[0]["detail"])
     tasks = {"log": asyncio.create_task(driver.follow(gateway.stderr))}
     emit(0, "started")
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use ticketing_client::limits::MAX_PENDING_MAX;
 use ticketing_client::{
-    AcquireError, AcquireOptions, Client, ConfigError, ConfigFile, Dismiss, ErrorCode, Event, Fake,
-    FakeFailure, InvalidArgument, Key, LockLost, MaxHolders, NotAcquired, QueuePosition,
-    ReleaseError, Released, Ticket, TicketSet,
+    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, Dismiss, ErrorCode,
+    Event, Fake, FakeFailure, InvalidArgument, Key, LockLost, MaxHolders, NotAcquired,
+    QueuePosition, ReleaseError, Released, Ticket, TicketSet,
 };
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -90,7 +90,7 @@ async fn main() {
 
 fn connect(fake: &Fake) -> Result<Client, ConfigError> {
     let builder = match &Vec::from_iter(std::env::args())[1..] {
-        [path] => ConfigFile::load(path)?.builder()?.token_from_env(),
+        [path] => builder_from(path)?,
         [_, flag] if flag == "--fake" => fake.builder(),
         _ => panic!("usage: rust-driver CLIENT_TOML [--fake]"),
     };
@@ -101,6 +101,10 @@ fn connect(fake: &Fake) -> Result<Client, ConfigError> {
             .connect(),
         Err(_) => builder.connect(),
     }
+}
+
+fn builder_from(path: &str) -> Result<Builder, ConfigError> {
+    Ok(ConfigFile::load(path)?.builder()?.token_from_env())
 }
 
 fn hook(behavior: &str, event: Event) {
@@ -190,6 +194,10 @@ impl Driver {
                 self.client.close().await;
                 "closed".into()
             }
+            "try_config" => {
+                try_config(&args[0]).await?;
+                "done".into()
+            }
             "pairs" => {
                 let end = Instant::now() + millis(&args[1]);
                 let tasks = (0..args[0].parse().expect("a number"))
@@ -269,6 +277,17 @@ fn print_position(id: &str, position: QueuePosition) {
         position.ahead,
         wait_ms.unwrap_or_default()
     );
+}
+
+async fn try_config(path: &str) -> Result<(), Failure> {
+    let client = builder_from(path)
+        .and_then(Builder::connect)
+        .map_err(|error| Failure("invalid_argument", error.to_string()))?;
+    let limit = Duration::from_secs(30);
+    let options = AcquireOptions::lease(limit).wait(limit);
+    let result = async { Ok(client.acquire("k", options).await?.release().await?) }.await;
+    client.close().await;
+    result.map(drop)
 }
 
 async fn repeat_pairs(client: Client, task: u32, end: Instant) -> Result<u64, Failure> {

@@ -176,6 +176,11 @@ def next_call():
             case [id, "lose", key]:
                 fake.lose(key)
                 emit(id, "done")
+            case [id, "try_config", path]:
+                with reporting(id):
+                    with ticketing.Client(ticketing.Config.from_file(path)) as client:
+                        client.acquire("k", lease=30, wait=30).release()
+                    emit(id, "done")
             case [id, *command]:
                 return id, command
     return None

@@ -141,6 +141,12 @@ async function run(client: ticketing.Client, [id, command, ...args]: string[]): 
       if (!signal.aborted) await once(signal, "abort");
       return emit(id, "ending", ticket.timeLeftMs);
     }
+    case "try_config": {
+      const other = ticketing.Client.fromFile(args[0] ?? "");
+      const options = { leaseMs: 30_000, waitMs: 30_000 };
+      await other.withLock("k", options, () => {}).finally(() => other.close());
+      return emit(id, "done");
+    }
     case "pairs": {
       const end = performance.now() + Number(args[1]);
       let pairs = 0;

@@ -127,6 +127,11 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 		defer cancel()
 		<-ctx.Done()
 		return fmt.Sprintf("ending\t%d", ticket.TimeLeft().Milliseconds())
+	case "try_config":
+		if err := tryConfig(ctx, args[0]); err != nil {
+			return failure(err)
+		}
+		return "done"
 	case "pairs":
 		tasks, _ := strconv.Atoi(args[0])
 		return d.repeatPairs(ctx, tasks, time.Now().Add(millis(args[1])))
@@ -138,6 +143,19 @@ func (d *driver) run(ctx context.Context, id, command string, args []string, fin
 		return "closed"
 	}
 	panic("unknown command " + command)
+}
+
+func tryConfig(ctx context.Context, path string) error {
+	client, err := ticketing.Open(path)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	ticket, err := client.Acquire(ctx, "k", ticketing.Options{Lease: 30 * time.Second, Wait: 30 * time.Second})
+	if err == nil {
+		_, err = ticket.Release()
+	}
+	return err
 }
 
 func (d *driver) repeatPairs(ctx context.Context, tasks int, end time.Time) string {

@@ -120,6 +120,8 @@ final class ConformanceDriver {
               .ending(millis(fields[3]))
               .thenRun(() -> emit(id, "ending", ticket.timeLeft().toMillis()));
         }
+        case "try_config" ->
+            report(id, spawn(id, () -> tryConfig(Path.of(fields[2]))), done -> emit(id, "done"));
         case "pairs" -> pairs(id, Integer.parseInt(fields[2]), millis(fields[3]));
         case "crowd" -> crowd(id, fields);
         case "close" ->
@@ -145,6 +147,12 @@ final class ConformanceDriver {
           id,
           call(id, () -> client.acquire(keys, options), () -> client.acquireAsync(keys, options)),
           ticket -> keep(id, ticket));
+    }
+  }
+
+  private static Object tryConfig(Path config) throws InterruptedException {
+    try (var other = TicketingClient.fromConfigFile(config).connect()) {
+      return other.acquire("k", PAIR).release();
     }
   }
 
