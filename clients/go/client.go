@@ -78,7 +78,7 @@ func Open(path string) (*Client, error) {
 func New(config Config) (*Client, error) {
 	config.Name = cmp.Or(config.Name, defaultName())
 	config.SilenceTimeout = cmp.Or(config.SilenceTimeout, defaultSilenceTimeout)
-	if err := cmp.Or(config.readFiles(), config.validate()); err != nil {
+	if err := cmp.Or(config.readCredentials(), config.validate()); err != nil {
 		return nil, wrap(ErrInvalidArgument, "%v", err)
 	}
 	if isInBubble() {
@@ -92,7 +92,7 @@ func New(config Config) (*Client, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, address := range seeds {
-		c.addLink(newLink(address, true), 0)
+		c.addLink(newLink(strings.TrimSpace(address), true), 0)
 	}
 	return c, nil
 }
@@ -151,7 +151,7 @@ func (c *Client) Domain() string {
 
 func (c *Client) domain(clusterID [16]byte) string {
 	if c.config.isCluster() {
-		return "cluster:" + strings.ToLower(c.config.Identity)
+		return "cluster:" + strings.ToLower(strings.TrimSpace(c.config.Identity))
 	}
 	return "single:" + hex.EncodeToString(clusterID[:])
 }

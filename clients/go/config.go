@@ -8,18 +8,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
-	"net"
 	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
-
-	"github.com/BurntSushi/toml"
 )
 
 // Config configures a [Client]. Only Connect is required for a single node on loopback.
@@ -28,11 +22,13 @@ type Config struct {
 	Connect []string
 	// Identity is the output of `ticketing cluster fingerprint`, or empty for a single node.
 	Identity string
-	// Token is the client token, at least 16 bytes long. It may be empty only on loopback.
+	// Token is the client token: at least 16 bytes, not counting blanks around its lines, which are
+	// ignored. It may be empty only on loopback.
 	Token Secret
 	// TokenFile is read if Token is empty.
 	TokenFile string
-	// TLSCA enables TLS, trusting only the certificates in this PEM file.
+	// TLSCA enables TLS, trusting only the certificates in this PEM file: roots, intermediate CAs or
+	// the servers' own.
 	TLSCA string
 	// TLS enables TLS with your own settings, in place of TLSCA.
 	TLS *tls.Config `json:"-"`
@@ -77,125 +73,32 @@ func (s Secret) value() string {
 	return s.reveal()
 }
 
-// LoadConfig reads a client.toml, resolving relative paths against its directory. The environment
-// variable TICKETING_CLIENT_TOKEN overrides its token file. Errors match [ErrInvalidArgument].
-func LoadConfig(path string) (Config, error) {
-	config, err := readConfig(path)
-	if err != nil {
-		if errors.As(err, new(*fs.PathError)) {
-			return Config{}, wrap(ErrInvalidArgument, "config file: %v", redactPath(err))
-		}
-		return Config{}, wrap(ErrInvalidArgument, "%s: %v", path, err)
-	}
-	return config, nil
-}
-
-func readConfig(path string) (config Config, err error) {
-	var file struct {
-		Connect   []string `toml:"connect"`
-		Identity  string   `toml:"identity"`
-		TokenFile string   `toml:"token_file"`
-		TLSCA     string   `toml:"tls_ca"`
-		Resume    bool     `toml:"resume"`
-	}
-	meta, err := toml.DecodeFile(path, &file)
-	var syntax toml.ParseError
-	switch {
-	case errors.As(err, &syntax):
-		// The parser's message could quote a secret.
-		return config, fmt.Errorf("line %d: invalid TOML", syntax.Position.Line)
-	case err != nil:
-		return config, err
-	}
-	// The decoder ignores the case of keys, and a Config cannot tell an empty value from a missing one.
-	texts := map[string]string{"identity": file.Identity, "token_file": file.TokenFile, "tls_ca": file.TLSCA}
-	for _, key := range meta.Keys() {
-		switch text, isText := texts[key[0]]; {
-		case isText && text == "":
-			return config, fmt.Errorf("%s is empty; set it or remove it", key)
-		case !isText && key[0] != "connect" && key[0] != "resume":
-			// A base64 token with padding looks like a key.
-			shown := ""
-			if len(key.String()) < minTokenBytes {
-				shown = " " + key.String()
-			}
-			return config, fmt.Errorf("unknown key%s; expected connect, identity, token_file, tls_ca or resume", shown)
-		}
-	}
-	return Config{
-		Connect:   file.Connect,
-		Identity:  file.Identity,
-		Token:     NewSecret(strings.TrimSuffix(os.Getenv("TICKETING_CLIENT_TOKEN"), "\n")),
-		TokenFile: resolve(path, file.TokenFile),
-		TLSCA:     resolve(path, file.TLSCA),
-		Resume:    file.Resume,
-	}, nil
-}
-
-// readFiles sets Token and TLS from TokenFile and TLSCA.
-func (c *Config) readFiles() (err error) {
+// readCredentials replaces Token with the parsed token, from TokenFile if need be, and sets TLS from
+// TLSCA.
+func (c *Config) readCredentials() (err error) {
 	if c.TLS != nil && c.TLSCA != "" {
 		return errors.New("set either TLS or TLSCA")
 	}
-	if c.Token.value() == "" && c.TokenFile != "" {
-		if c.Token, err = readToken(c.TokenFile); err != nil {
-			return fmt.Errorf("token_file: %w", redactPath(err))
+	if c.Token.value() != "" {
+		if c.Token, err = parseToken([]byte(c.Token.value())); err != nil {
+			return err
+		}
+	} else if c.TokenFile != "" {
+		if c.Token, err = parseFile(c.TokenFile, parseToken); err != nil {
+			return fmt.Errorf("token_file %w", err)
 		}
 	}
 	if c.TLSCA != "" {
-		if c.TLS, err = readCA(c.TLSCA); err != nil {
-			return fmt.Errorf("tls_ca: %w", redactPath(err))
+		anchors, err := parseFile(c.TLSCA, parseCertificates)
+		if err != nil {
+			return fmt.Errorf("tls_ca %w", err)
+		}
+		c.TLS = &tls.Config{RootCAs: x509.NewCertPool()}
+		for _, anchor := range anchors {
+			c.TLS.RootCAs.AddCert(anchor)
 		}
 	}
 	return nil
-}
-
-// plainEnd matches the end of a file name or an address.
-var plainEnd = regexp.MustCompile(`[.:][a-z0-9]{1,9}/?$`)
-
-// redact hides a value that may be a misplaced token or key.
-func redact(value string) string {
-	if len(value) < minTokenBytes || plainEnd.MatchString(value) {
-		return value
-	}
-	return "<redacted>"
-}
-
-// redactPath applies redact to the name of a file that could not be read.
-func redactPath(err error) error {
-	var unreadable *fs.PathError
-	if errors.As(err, &unreadable) {
-		unreadable.Path = redact(unreadable.Path)
-	}
-	return err
-}
-
-func resolve(configPath, path string) string {
-	if path == "" || filepath.IsAbs(path) {
-		return path
-	}
-	return filepath.Join(filepath.Dir(configPath), path)
-}
-
-func readToken(path string) (Secret, error) {
-	content, err := os.ReadFile(path)
-	token := strings.TrimRight(string(content), " \t\n\f\r")
-	if err == nil && token == "" {
-		err = fmt.Errorf("%s is empty", path)
-	}
-	return NewSecret(token), err
-}
-
-func readCA(path string) (*tls.Config, error) {
-	pem, err := os.ReadFile(path)
-	if err != nil {
-		return nil, err
-	}
-	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(pem) {
-		return nil, fmt.Errorf("%s contains no PEM certificate", path)
-	}
-	return &tls.Config{RootCAs: roots}, nil
 }
 
 func (c *Config) isCluster() bool { return c.Identity != "" }
@@ -206,7 +109,7 @@ func (c *Config) fingerprint() []byte {
 		sum := sha256.Sum256([]byte("ticketing/single/v3"))
 		return sum[:]
 	}
-	if sum, err := hex.DecodeString(c.Identity); err == nil && len(sum) == sha256.Size {
+	if sum, err := hex.DecodeString(strings.TrimSpace(c.Identity)); err == nil && len(sum) == sha256.Size {
 		return sum
 	}
 	return nil
@@ -220,36 +123,32 @@ func (c *Config) validate() error {
 		return fmt.Errorf("%d addresses: a cluster needs 1 to %d", count, maxSeeds)
 	case c.fingerprint() == nil:
 		return errors.New("the identity must be the 64 hex digits of `ticketing cluster fingerprint`")
-	case c.Token.value() != "" && len(c.Token.value()) < minTokenBytes:
-		return fmt.Errorf("the client token must have at least %d bytes", minTokenBytes)
 	case len(c.Name) > maxNameBytes || strings.ContainsFunc(c.Name, isUnprintable):
 		return fmt.Errorf("the name must be at most %d bytes of printable ASCII", maxNameBytes)
 	case c.SilenceTimeout < time.Second || c.SilenceTimeout > time.Hour:
 		return fmt.Errorf("silence timeout of %v: must be 1s to 1h", c.SilenceTimeout)
 	}
-	for i, address := range c.Connect {
-		if slices.Contains(c.Connect[:i], address) {
-			return fmt.Errorf("address %s is listed twice", redact(address))
-		}
-		if err := c.checkAddress(address); err != nil {
+	var seen []endpoint
+	for _, address := range c.Connect {
+		server, err := c.endpoint(address)
+		if err != nil {
 			return err
 		}
+		if slices.Contains(seen, server) {
+			return fmt.Errorf("address %s is listed twice", server)
+		}
+		seen = append(seen, server)
 	}
 	return nil
 }
 
-// checkAddress applies to configured and advertised addresses alike.
-func (c *Config) checkAddress(address string) error {
-	host, port, _ := net.SplitHostPort(address)
-	switch number, err := strconv.ParseUint(port, 10, 16); {
-	case strings.Contains(address, "@"):
-		return errors.New("an address must be host:port, without a user or password")
-	case err != nil || number == 0 || host == "":
-		return fmt.Errorf("address %q: expected host:port", redact(address))
-	case c.Token.value() == "" && host != "localhost" && !net.ParseIP(host).IsLoopback():
-		return fmt.Errorf("address %s is not on loopback, so set a client token", address)
+// endpoint checks a configured or advertised address.
+func (c *Config) endpoint(address string) (endpoint, error) {
+	server, err := parseAddress(address)
+	if err == nil && c.Token.value() == "" && !server.isLoopback() {
+		err = fmt.Errorf("address %s is not on loopback, so set a client token", server)
 	}
-	return nil
+	return server, err
 }
 
 func (c *Config) logger() *slog.Logger { return cmp.Or(c.Logger, slog.Default()) }

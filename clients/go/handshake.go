@@ -25,13 +25,13 @@ const (
 
 // handshake runs the TLS and token handshakes. It returns the connection to use from then on, and the
 // server's slot. Configuration errors match errRefused.
-func handshake(conn net.Conn, config *Config, address string) (_ net.Conn, slot byte, err error) {
+func handshake(conn net.Conn, config *Config, server endpoint) (_ net.Conn, slot byte, err error) {
 	conn.SetDeadline(time.Now().Add(handshakeTimeout))
 	defer conn.SetDeadline(time.Time{})
 	needsTLS := func() bool { return false }
 	if config.TLS == nil {
 		needsTLS = startTLSProbe(conn)
-	} else if conn, err = startTLS(conn, config.TLS.Clone(), address); err != nil {
+	} else if conn, err = startTLS(conn, config.TLS.Clone(), server); err != nil {
 		return nil, 0, err
 	}
 	var hello [28]byte
@@ -54,9 +54,8 @@ func handshake(conn net.Conn, config *Config, address string) (_ net.Conn, slot 
 	return conn, hello[11], err
 }
 
-func startTLS(conn net.Conn, settings *tls.Config, address string) (net.Conn, error) {
-	host, _, _ := net.SplitHostPort(address)
-	settings.ServerName = cmp.Or(settings.ServerName, host)
+func startTLS(conn net.Conn, settings *tls.Config, server endpoint) (net.Conn, error) {
+	settings.ServerName = cmp.Or(settings.ServerName, server.tlsName())
 	secure := tls.Client(conn, settings)
 	switch err := secure.Handshake(); {
 	case errors.As(err, new(*tls.CertificateVerificationError)):

@@ -19,6 +19,7 @@ const MaxPending = 65_536
 
 const (
 	minTokenBytes   = 16
+	maxFileBytes    = 4 << 20
 	maxNameBytes    = 64
 	maxAddressBytes = 259
 	maxSeeds        = 16

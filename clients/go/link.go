@@ -150,11 +150,12 @@ func sleepJittered(ctx context.Context, pause time.Duration, interrupt <-chan st
 
 // serve runs one connection and returns its first error.
 func (c *Client) serve(ctx context.Context, l *link) error {
-	if err := c.config.checkAddress(l.address); err != nil {
+	server, err := c.config.endpoint(l.address)
+	if err != nil {
 		return err
 	}
 	dialer := net.Dialer{Timeout: handshakeTimeout}
-	socket, err := dialer.DialContext(ctx, "tcp", l.address)
+	socket, err := dialer.DialContext(ctx, "tcp", server.String())
 	if err != nil {
 		return err
 	}
@@ -162,7 +163,7 @@ func (c *Client) serve(ctx context.Context, l *link) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	context.AfterFunc(ctx, func() { socket.Close() })
-	conn, slot, err := handshake(socket, c.config, l.address)
+	conn, slot, err := handshake(socket, c.config, server)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,84 @@
+package ticketing
+
+import (
+	"crypto/x509"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strings"
+)
+
+const (
+	pemBegin      = "-----BEGIN "
+	pemEnd        = "-----END "
+	pemDashes     = "-----"
+	pemBeginUTF16 = "B\x00E\x00G\x00I\x00N\x00"
+	pemBlanks     = " \t\r\f"
+)
+
+// parseCertificates returns all the certificates of a PEM file, or an error. It does not use
+// encoding/pem, which skips a damaged section in silence.
+func parseCertificates(content []byte) (certificates []*x509.Certificate, err error) {
+	text := string(content)
+	if strings.Contains(text, pemBeginUTF16) {
+		return nil, errors.New("the PEM file has UTF-16 text; save it as UTF-8")
+	}
+	sections := strings.Split(text, pemBegin)
+	if strings.Contains(sections[0], pemEnd) {
+		return nil, errors.New("PEM section 1 lacks its BEGIN line")
+	}
+	for i, section := range sections[1:] {
+		certificate, err := parseSection(section)
+		if err != nil {
+			return nil, fmt.Errorf("PEM section %d %w", i+1, err)
+		}
+		if certificate != nil {
+			certificates = append(certificates, certificate)
+		}
+	}
+	if len(certificates) == 0 {
+		return nil, errors.New("the file has no PEM certificate; convert DER with `openssl x509 -inform der`")
+	}
+	return certificates, nil
+}
+
+// parseSection takes the text from one pemBegin to the next. It returns nil for a key or the like.
+func parseSection(section string) (*x509.Certificate, error) {
+	label, rest, _ := strings.Cut(section, pemDashes)
+	body, after, hasEnd := strings.Cut(rest, pemEnd+label+pemDashes)
+	switch {
+	case !hasEnd || strings.Contains(label, "\n") || strings.Contains(body, pemEnd):
+		return nil, errors.New("lacks its BEGIN or END line")
+	case strings.Contains(after, pemEnd):
+		return nil, errors.New("is followed by a section that lacks its BEGIN line")
+	case label == "TRUSTED CERTIFICATE", label == "X509 CERTIFICATE", label == "PKCS7":
+		return nil, errors.New("is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`")
+	case label != "CERTIFICATE":
+		return nil, nil
+	}
+	der, err := decodeBody(body)
+	if err != nil {
+		return nil, err
+	}
+	certificate, err := x509.ParseCertificate(der)
+	if err != nil {
+		// The parser's message could quote the file.
+		return nil, errors.New("is not an X.509 certificate")
+	}
+	return certificate, nil
+}
+
+func decodeBody(body string) ([]byte, error) {
+	lines := strings.Split(body, "\n")
+	for i, line := range lines {
+		lines[i] = strings.Trim(line, pemBlanks)
+	}
+	if lines[0] != "" || lines[len(lines)-1] != "" {
+		return nil, errors.New("has lost its line breaks; BEGIN and END need lines of their own")
+	}
+	der, err := base64.StdEncoding.DecodeString(strings.Join(lines, ""))
+	if err != nil {
+		return nil, errors.New("has invalid Base64")
+	}
+	return der, nil
+}
