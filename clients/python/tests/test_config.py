@@ -3,15 +3,18 @@ import dataclasses
 import json
 import pickle
 import pprint
+import random
 import socket
 import ssl
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 
-from ticketing_client import Client, Config, InvalidArgumentError
+from ticketing_client import Client, Config, InvalidArgumentError, _connect
+from ticketing_client._token import BLANKS, parse_token
 
 SECRET = "the-secret-client-token"
 
@@ -63,9 +66,45 @@ def test_invalid_setting_is_named(name, value):
         Config(**{"connect": "localhost:1", "identity": "ab" * 32, name: value})
 
 
-def test_byte_order_mark_is_ignored(tmp_path):
-    (tmp_path / "client.toml").write_text("connect = ['localhost:1']", "utf-8-sig")
-    assert Config.from_file(tmp_path / "client.toml").addresses == ["localhost:1"]
+@pytest.mark.parametrize("setting", ["token_file", "tls_ca"])
+def test_error_reporters_cannot_find_a_secret_in_a_named_file(tmp_path, setting):
+    (tmp_path / "file").write_bytes(b"\xff\xfe\0" + SECRET.encode())
+    with pytest.raises(InvalidArgumentError) as caught:
+        Config("localhost:1", **{setting: tmp_path / "file"})
+    report = traceback.TracebackException.from_exception(caught.value, capture_locals=True)
+    assert SECRET not in "".join(report.format())
+
+
+def test_token_ignores_padding_and_parses_to_itself():
+    generator = random.Random(1)
+
+    def pick(*pieces):
+        return "".join(generator.choices(pieces, k=generator.randrange(12)))
+
+    for _ in range(2_000):
+        text = pick(*BLANKS, "\n", "0123456789", "é", "\v", "\0") + SECRET + pick("=", " ", "\n")
+        padded = "\ufeff" + pick(*BLANKS, "\n") + text.replace("\n", "\r\n") + pick(*BLANKS, "\n")
+        token = parse_token(text.encode())
+        assert token == parse_token(token) == parse_token(padded.encode())
+        binary = b"\x80" + text.encode() + b"\r"
+        assert parse_token(binary + pick("\n").encode()) == binary
+
+
+def test_token_in_code_is_read_like_a_file():
+    tokens = [SECRET, f"\ufeff{SECRET}\r\n", f" {SECRET}\n".encode()]
+    assert len({Config("a:1", token=token)._secret.sign(b"") for token in tokens}) == 1
+    assert Config("localhost:1", token="")._secret.length == 0
+    with pytest.raises(InvalidArgumentError, match="16 bytes"):
+        Config("localhost:1", token=" " * 16)
+
+
+def test_final_dot_is_dialed_but_not_verified(monkeypatch):
+    monkeypatch.setattr(_connect, "_open", dial := Mock())
+    context = Mock(**{"wrap_bio.side_effect": OSError})
+    with pytest.raises(ConnectionError):
+        _connect.connect(Config("a:1", token=SECRET, tls=context), "Node.Example.com.:5225")
+    dial.assert_called_once_with("node.example.com.", 5225)
+    assert context.wrap_bio.call_args.kwargs["server_hostname"] == "node.example.com"
 
 
 def test_tls_alert_may_also_mean_the_admin_port():

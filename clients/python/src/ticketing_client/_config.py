@@ -1,63 +1,25 @@
-"""Settings and the `client.toml` file."""
+"""A client's settings."""
 
 from __future__ import annotations
 
-import hmac
-import ipaddress
 import os
 import re
 import ssl
-import sys
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from ._address import WHITESPACE, Address, parse_address
 from ._arguments import Duration, check_callback, seconds
+from ._config_file import read_settings
 from ._errors import InvalidArgumentError
 from ._events import Hook
-from ._limits import NAME_MAX_BYTES, SEEDS_MAX, TOKEN_MIN_BYTES
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
-_FILE_KEYS = {"connect": list, "identity": str, "token_file": str, "tls_ca": str, "resume": bool}
-
-
-class Secret:
-    """A client token. Only its keyed HMAC state is kept, so no serializer can find the bytes."""
-
-    def __init__(self, token: str | bytes) -> None:
-        self.length = len(os.fsencode(token))
-        self._keyed = hmac.new(os.fsencode(token), digestmod="sha256")
-
-    def sign(self, message: bytes) -> bytes:
-        mac = self._keyed.copy()
-        mac.update(message)
-        return mac.digest()
-
-    def __repr__(self) -> str:
-        return "<redacted>"
-
-    def __deepcopy__(self, _memo: object) -> Secret:
-        return self
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        raise TypeError("a client token cannot be pickled; use token_file in place of token")
-
-
-class _EnvironmentSecret(Secret):
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Unpickling reads the environment again."""
-        return _environment_secret, ()
-
-
-def _environment_secret() -> Secret | None:
-    secret = _EnvironmentSecret(os.environ.get("TICKETING_CLIENT_TOKEN", "").removesuffix("\n"))
-    return secret if secret.length else None
+from ._files import parse_file
+from ._limits import NAME_MAX_BYTES, SEEDS_MAX
+from ._token import Secret, environment_secret, parse_token, secret_of
+from ._trust import Trust
 
 
 @dataclass(frozen=True)
@@ -70,11 +32,15 @@ class Config:
     identity: str | None = None
     """The output of `ticketing cluster fingerprint`, or `None` for a single server."""
     token: str | bytes | Secret | None = None
-    """The client token, at least 16 bytes. Required unless on loopback. It cannot be read back."""
+    """The client token. Required unless on loopback. It cannot be read back.
+
+    Blanks around its lines are ignored, and at least 16 bytes must remain."""
     token_file: str | os.PathLike[str] | None = None
     """The file with the token, read if there is no `token`."""
     tls_ca: str | os.PathLike[str] | None = None
-    """Enables TLS, and trusts only the certificates in this PEM file."""
+    """Enables TLS, and trusts only the certificates in this PEM file.
+
+    They may be roots, intermediate CAs or the servers' own."""
     tls: ssl.SSLContext | None = None
     """Enables TLS with your own context. Setting `tls_ca` too is an error."""
     resume: bool = False
@@ -98,46 +64,41 @@ class Config:
             InvalidArgumentError: The file, or a file that it names, is unreadable or invalid.
         """
         if settings.get("token") is None:
-            settings["token"] = _environment_secret()
+            settings["token"] = environment_secret()
+        settings = read_settings(Path(path)) | settings
         try:
-            return cls(**_read_settings(Path(path)) | settings)
-        except OSError as error:
-            path, problem = _redact(path), str(error.strerror)
-        except ValueError as error:
+            return cls(**settings)
+        except InvalidArgumentError as error:
             problem = str(error)
-        # Not chained, because a parser's exception holds the text, which may contain a secret.
+        # Error reporters print the variables of each frame, and an address may have a password.
+        del settings
         raise InvalidArgumentError(f"{path}: {problem}")
 
     @property
     def addresses(self) -> list[str]:
-        """`connect` as a list."""
-        return [self.connect] if isinstance(self.connect, str) else list(self.connect)
+        """`connect` as a list, without surrounding whitespace."""
+        addresses = [self.connect] if isinstance(self.connect, str) else self.connect
+        return [str(address).strip(WHITESPACE) for address in addresses]
 
     def __post_init__(self) -> None:
         if isinstance(self.token, str | bytes):
-            object.__setattr__(self, "token", Secret(self.token))
+            object.__setattr__(self, "token", secret_of(self.token))
         self._check_types()
-        hosts = [split_address(address)[0] for address in self.addresses]
-        if not 1 <= len(hosts) <= (1 if self.identity is None else SEEDS_MAX):
+        count = len(self.addresses)
+        if not 1 <= count <= (1 if self.identity is None else SEEDS_MAX):
             raise InvalidArgumentError(
-                f"connect has {len(hosts)} addresses: give one, or up to {SEEDS_MAX} and identity"
+                f"connect has {count} addresses: give one, or up to {SEEDS_MAX} and identity"
             )
-        if len(set(self.addresses)) < len(hosts):
+        if len(set(map(self._endpoint, self.addresses))) < count:
             raise InvalidArgumentError("an address is listed twice; list each node once")
-        if self.identity is not None and not re.fullmatch("[0-9a-fA-F]{64}", self.identity):
-            raise InvalidArgumentError(
-                "identity must be the 64 hex digits from `ticketing cluster fingerprint`"
-            )
-        for host in hosts:
-            self._check_host(host)
-        if 0 < self._secret.length < TOKEN_MIN_BYTES:
-            raise InvalidArgumentError(f"the client token needs at least {TOKEN_MIN_BYTES} bytes")
+        if self.identity is not None:
+            object.__setattr__(self, "identity", _parse_identity(self.identity))
         if not re.fullmatch(f"[ -~]{{0,{NAME_MAX_BYTES}}}", self.name or ""):
             raise InvalidArgumentError(
                 f"name must be at most {NAME_MAX_BYTES} printable ASCII characters"
             )
         # Computing these validates them.
-        _ = self._silence_s, self._tls_context
+        _ = self._silence_s, self._secret, self._trust
 
     def __getstate__(self) -> dict[str, Any]:
         """A copy reads `token_file` and `tls_ca` again."""
@@ -160,9 +121,17 @@ class Config:
         if self.tls is not None and not hasattr(self.tls, "wrap_bio"):
             raise InvalidArgumentError("tls must be an ssl.SSLContext; for a PEM file, use tls_ca")
 
-    def _check_host(self, host: str) -> None:
-        if not self._secret.length and not _is_loopback(host):
-            raise InvalidArgumentError(f"{host} is not on loopback, so set token_file or token")
+    def _endpoint(self, address: str) -> Address:
+        """Check a configured or advertised address."""
+        server = parse_address(address)
+        if not server.is_loopback and not self._secret.length:
+            raise InvalidArgumentError(
+                f"{server.host} is not on loopback, so set token_file or token"
+            )
+        return server
+
+    def _tls_context(self) -> ssl.SSLContext | None:
+        return self._trust.context() if self._trust else self.tls
 
     @cached_property
     def _silence_s(self) -> float:
@@ -173,64 +142,22 @@ class Config:
         if isinstance(self.token, Secret):
             return self.token
         if self.token_file is None:
-            return Secret("")
-        try:
-            secret = Secret(Path(self.token_file).read_bytes().rstrip())
-        except OSError as error:
-            path = _redact(self.token_file)
-            raise InvalidArgumentError(f"token_file {path}: {error.strerror}") from None
-        if not secret.length:
-            raise InvalidArgumentError(f"token_file {self.token_file} is empty")
-        return secret
+            return Secret(b"")
+        return Secret(parse_file("token_file", self.token_file, parse_token))
 
     @cached_property
-    def _tls_context(self) -> ssl.SSLContext | None:
+    def _trust(self) -> Trust | None:
         if self.tls_ca is None:
-            return self.tls
+            return None
         if self.tls is not None:
             raise InvalidArgumentError("set either tls or tls_ca; to use tls, pass tls_ca=None")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        try:
-            context.load_verify_locations(self.tls_ca)
-        except OSError as error:
-            raise InvalidArgumentError(f"tls_ca {_redact(self.tls_ca)}: {error}") from error
-        return context
+        return parse_file("tls_ca", self.tls_ca, Trust)
 
 
-def split_address(address: str) -> tuple[str, int]:
-    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.]+)\]|([\w.-]+)):([0-9]{1,5})", str(address))
-    if not match or not 0 < int(match[3]) < 1 << 16:
-        # A URL may have a password.
-        shown = _redact(str(address).rpartition("@")[2])
-        raise InvalidArgumentError(f"address {shown!r}: expected only host:port or [IPv6]:port")
-    return match[1] or match[2], int(match[3])
-
-
-def _redact(value: str | os.PathLike[str]) -> str:
-    """Hide a value that may be a misplaced token or key: a long one with no extension or port."""
-    text = os.fspath(value)
-    is_plain = len(text) < TOKEN_MIN_BYTES or re.search(r"[.:][a-z0-9]{1,9}/?\Z", text)
-    return text if is_plain else "<redacted>"
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
-
-
-def _read_settings(path: Path) -> dict[str, Any]:
-    settings: dict[str, Any] = tomllib.loads(path.read_text("utf-8-sig"))
-    for key, value in settings.items():
-        if key not in _FILE_KEYS:
-            # A base64 token with padding looks like a key.
-            shown = f" {key!r}" if len(key.encode()) < TOKEN_MIN_BYTES else ""
-            raise ValueError(f"unknown key{shown}; expected one of {', '.join(_FILE_KEYS)}")
-        if not isinstance(value, _FILE_KEYS[key]):
-            raise ValueError(f"{key} must be a {_FILE_KEYS[key].__name__}")
-    if "connect" not in settings:
-        raise ValueError("connect is missing; list the server addresses")
-    for key in settings.keys() & {"token_file", "tls_ca"}:
-        settings[key] = path.absolute().parent / settings[key]
-    return settings
+def _parse_identity(text: str) -> str:
+    identity = text.strip(WHITESPACE)
+    if not re.fullmatch("[0-9a-fA-F]{64}", identity):
+        raise InvalidArgumentError(
+            "identity must be the 64 hex digits from `ticketing cluster fingerprint`"
+        )
+    return identity.lower()

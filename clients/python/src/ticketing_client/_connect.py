@@ -6,7 +6,7 @@ import hashlib
 import ssl
 from contextlib import closing, suppress
 
-from ._config import Config, split_address
+from ._config import Config
 from ._errors import ProtocolError, RefusedError
 from ._limits import (
     BACKLOG_BYTES,
@@ -105,13 +105,12 @@ class Stream:
 
 def connect(config: Config, address: str) -> tuple[Stream, int]:
     """Block until the server has accepted this client. Also return the server's slot."""
-    host, port = split_address(address)
-    config._check_host(host)
-    stream = Stream(_open(host, port))
+    server = config._endpoint(address)
+    stream = Stream(_open(server.host, server.port))
     deadline = now() + HANDSHAKE_TIMEOUT_S
     try:
-        if config._tls_context:
-            _start_tls(stream, config._tls_context, host, deadline)
+        if context := config._tls_context():
+            _start_tls(stream, context, server.tls_name, deadline)
         elif _requires_tls(stream.sock, deadline):
             raise RefusedError(
                 "this is an admin port, or a client port with TLS; check `connect`, or set `tls_ca`"

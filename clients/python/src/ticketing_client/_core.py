@@ -54,7 +54,7 @@ class Core:
         self.pacer = Pacer()
         self.is_closed = self.is_stopped = False
         self._config = config
-        self._cluster_domain = config.identity and f"cluster:{config.identity.lower()}"
+        self._cluster_domain = config.identity and f"cluster:{config.identity}"
         self._hello = hello
         self._report = report
         self._ids = itertools.count(1)

@@ -13,6 +13,7 @@ from typing import Any
 
 from django.db import transaction
 
+from ._address import parse_address
 from ._arguments import SHARED, Dismissal, Duration, Keys, KeysLike, Permits, Shared
 from ._blocking import Client, Ticket
 from ._calls import Acquire, QueuePosition
@@ -66,7 +67,7 @@ def lock_for_transaction(
         connection._ticketing_locks = _Locks(connection)
     locks: _Locks = connection._ticketing_locks
     locks.join_transaction()
-    server = (client.config.identity or client.config.addresses[0]).lower()
+    server = client.config.identity or str(parse_address(client.config.addresses[0]))
     grants = locks.covering(server, call.keys)
     _check_leases(grants.values(), call)
     if missing := [_with_mode(*it) for it in call.keys.modes.items() if it[0] not in grants]:

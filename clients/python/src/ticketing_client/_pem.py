@@ -1,0 +1,57 @@
+"""PEM files."""
+
+import base64
+
+_BEGIN = b"-----BEGIN "
+_END = b"-----END "
+_DASHES = b"-----"
+_BEGIN_UTF_16 = b"B\0E\0G\0I\0N\0"
+_BLANKS = b" \t\r\f"
+_OTHER_CERTIFICATE_LABELS = (b"TRUSTED CERTIFICATE", b"X509 CERTIFICATE", b"PKCS7")
+
+
+def parse_certificates(content: bytes) -> dict[int, bytes]:
+    """Return the DER of every certificate by its section's number, or raise `ValueError`."""
+    if _BEGIN_UTF_16 in content:
+        raise ValueError("the PEM file has UTF-16 text; save it as UTF-8")
+    preamble, *sections = content.split(_BEGIN)
+    if _END in preamble:
+        raise ValueError("PEM section 1 lacks its BEGIN line")
+    certificates = {}
+    for number, section in enumerate(sections, 1):
+        try:
+            if (der := _parse_section(section)) is not None:
+                certificates[number] = der
+        except ValueError as error:
+            raise ValueError(f"PEM section {number} {error}") from None
+    if not certificates:
+        raise ValueError(
+            "the file has no PEM certificate; convert DER with `openssl x509 -inform der`"
+        )
+    return certificates
+
+
+def _parse_section(section: bytes) -> bytes | None:
+    """Parse the text from one `_BEGIN` to the next. Return `None` for a key or the like."""
+    label, _, rest = section.partition(_DASHES)
+    body, end, after = rest.partition(_END)
+    if not end or b"\n" in label or not after.startswith(label + _DASHES):
+        raise ValueError("lacks its BEGIN or END line")
+    if _END in after[len(label + _DASHES) :]:
+        raise ValueError("is followed by a section that lacks its BEGIN line")
+    if label in _OTHER_CERTIFICATE_LABELS:
+        raise ValueError(
+            "is not a plain CERTIFICATE; "
+            "convert it with `openssl x509` or `openssl pkcs7 -print_certs`"
+        )
+    return _decode_body(body) if label == b"CERTIFICATE" else None
+
+
+def _decode_body(body: bytes) -> bytes:
+    lines = [line.strip(_BLANKS) for line in body.split(b"\n")]
+    if lines[0] or lines[-1]:
+        raise ValueError("has lost its line breaks; BEGIN and END need lines of their own")
+    try:
+        return base64.b64decode(b"".join(lines), validate=True)
+    except ValueError:
+        raise ValueError("has invalid Base64") from None
