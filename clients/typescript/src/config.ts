@@ -1,20 +1,16 @@
-import {
-  createHash,
-  createSecretKey,
-  type KeyObject,
-  randomBytes,
-  X509Certificate,
-} from "node:crypto";
-import { readFileSync } from "node:fs";
-import { isIPv4 } from "node:net";
+import { createHash, createSecretKey, type KeyObject, randomBytes } from "node:crypto";
 import { hostname } from "node:os";
-import { dirname, resolve } from "node:path";
-import { type ConnectionOptions, createSecureContext } from "node:tls";
-import { parse, TomlError } from "smol-toml";
-import { InvalidArgumentError } from "./errors.js";
+import type { ConnectionOptions } from "node:tls";
+import { type Endpoint, isLoopback, parseAddress } from "./address.js";
+import { readConfigFile } from "./config-file.js";
 import type { Hook } from "./events.js";
+import { parseFile } from "./file.js";
 import * as limits from "./limits.js";
 import { check, checkFields, checkRange } from "./options.js";
+import { parseCertificates } from "./pem.js";
+import { environmentToken, parseToken } from "./token.js";
+import { trim, WHITESPACE } from "./trim.js";
+import { customTls, type TlsSource, trusting } from "./trust.js";
 
 /** The settings of a {@link Client}. Only `connect` is required for a single node on loopback. */
 export interface Config {
@@ -22,11 +18,17 @@ export interface Config {
   connect: readonly string[];
   /** The output of `ticketing cluster fingerprint`. Omit it for a single node. */
   identity?: string | undefined;
-  /** The client token, at least 16 bytes long. It may be omitted only on loopback. */
+  /**
+   * The client token, which may be omitted only on loopback. Blanks around its lines are ignored,
+   * and at least 16 bytes must remain.
+   */
   token?: string | Uint8Array | undefined;
   /** The file with the client token, read if there is no `token`. */
   tokenFile?: string | undefined;
-  /** Enables TLS, and trusts only the certificates in this PEM file. */
+  /**
+   * Enables TLS, and trusts only the certificates in this PEM file: roots, intermediate CAs or the
+   * servers' own. Before Node 20.18 and 22.9, only a self-signed one counts.
+   */
   tlsCa?: string | undefined;
   /** Enables TLS with Node's own options. Their `ca` and `secureContext` conflict with `tlsCa`. */
   tls?: ConnectionOptions | undefined;
@@ -42,22 +44,6 @@ export interface Config {
   /** The hook for metrics and logs. Without one, connection errors become process warnings. */
   onEvent?: Hook | undefined;
 }
-
-interface ConfigFile {
-  connect?: string[];
-  identity?: string;
-  token_file?: string;
-  tls_ca?: string;
-  resume?: boolean;
-}
-
-const FILE_TYPES: Record<keyof ConfigFile, string> = {
-  connect: "array",
-  identity: "string",
-  token_file: "string",
-  tls_ca: "string",
-  resume: "boolean",
-};
 
 const SETTING_TYPES: Record<keyof Config, string> = {
   connect: "array",
@@ -75,67 +61,12 @@ const SETTING_TYPES: Record<keyof Config, string> = {
 /** The result can contain the token, so it must not reach the application. */
 export function loadConfig(path: string, overrides: Partial<Config>): Config {
   checkFields("setting", overrides, SETTING_TYPES);
-  const { connect = [], identity, token_file, tls_ca, resume } = parseFile(path);
-  const [tokenFile, tlsCa] = [token_file, tls_ca].map(
-    (file) => file && resolve(dirname(path), file),
-  );
-  const token = process.env.TICKETING_CLIENT_TOKEN?.replace(/\n$/, "") || undefined;
+  const file = readConfigFile(path);
+  const { connect = [], identity, token_file: tokenFile, tls_ca: tlsCa, resume } = file;
+  const token = overrides.token ?? environmentToken();
   // An undefined override must not turn off TLS, for example.
   const given = Object.entries(overrides).filter(([, value]) => value !== undefined);
   return { connect, identity, token, tokenFile, tlsCa, resume, ...Object.fromEntries(given) };
-}
-
-function parseFile(path: string): ConfigFile {
-  const text = readFile("config file", path, "utf8");
-  try {
-    const file = parse(text);
-    checkFields("key", file, FILE_TYPES);
-    return file;
-  } catch (error) {
-    // The parser's message quotes the file, which could contain a secret.
-    const detail =
-      error instanceof TomlError ? `line ${error.line}: invalid TOML` : (error as Error).message;
-    throw new InvalidArgumentError(`${path}: ${detail}`);
-  }
-}
-
-/** Latin-1 preserves every byte. */
-function readFile(setting: string, path: string, encoding: BufferEncoding = "latin1"): string {
-  try {
-    return readFileSync(path, encoding);
-  } catch (error) {
-    // The rest of Node's message quotes the path.
-    const cause = (error as Error).message.split(/,| Received/)[0];
-    throw new InvalidArgumentError(`${setting} ${redact(String(path))}: ${cause}`);
-  }
-}
-
-/** Hides a value that may be a misplaced token or key: a long one with no extension or port. */
-function redact(value: string): string {
-  const isPlain = value.length < limits.TOKEN_MIN_BYTES || /[.:][a-z0-9]{1,9}\/?$/.test(value);
-  return isPlain ? value : "<redacted>";
-}
-
-function readToken({ token, tokenFile }: Config): Buffer {
-  if (token !== undefined || tokenFile === undefined) return Buffer.from(token ?? "");
-  const text = readFile("token_file", tokenFile).replace(/[ \t\n\f\r]+$/, "");
-  check(text, `token_file: ${tokenFile} is empty`);
-  return Buffer.from(text, "latin1");
-}
-
-function readCa(path: string): string {
-  const pem = readFile("tls_ca", path);
-  try {
-    new X509Certificate(pem);
-  } catch {
-    throw new InvalidArgumentError(`tls_ca: ${path} contains no PEM certificate`);
-  }
-  return pem;
-}
-
-export interface Endpoint {
-  host: string;
-  port: number;
 }
 
 /** A validated config with its defaults. */
@@ -146,7 +77,7 @@ export class Settings {
   readonly fingerprint: Buffer;
   readonly token: KeyObject | undefined;
   readonly onEvent: Hook | undefined;
-  readonly tls: ConnectionOptions | undefined;
+  readonly tls: TlsSource | undefined;
   readonly resume: boolean;
   readonly name: string;
   readonly silenceTimeoutMs: number;
@@ -155,16 +86,11 @@ export class Settings {
     checkFields("setting", config, SETTING_TYPES);
     this.isCluster = config.identity !== undefined;
     this.fingerprint = fingerprint(config.identity);
-    this.token = checkToken(readToken(config));
+    this.token = readToken(config);
     this.seeds = checkSeeds(config.connect, this.isCluster);
-    for (const address of this.seeds) this.endpoint(address);
-    check(
-      config.tlsCa === undefined || !(config.tls?.ca || config.tls?.secureContext),
-      "tls_ca conflicts with tls.ca and tls.secureContext; set only one",
-    );
-    const tls =
-      config.tlsCa === undefined ? config.tls : { ...config.tls, ca: readCa(config.tlsCa) };
-    this.tls = tls && withContext(tls);
+    const endpoints = this.seeds.map((address) => JSON.stringify(this.endpoint(address)));
+    check(new Set(endpoints).size === endpoints.length, "an address is listed twice");
+    this.tls = readTls(config);
     this.onEvent = config.onEvent;
     this.resume = config.resume ?? false;
     this.name = config.name ?? defaultName();
@@ -181,13 +107,12 @@ export class Settings {
 
   /** Checks a configured or advertised address. */
   endpoint(address: string): Endpoint {
-    check(!address.includes("@"), "an address must be host:port, without a user or password");
-    const [, ipv6, name, port] = /^(?:\[(\S+)\]|([^\s:]+)):(\d+)$/.exec(address) ?? [];
-    const host = ipv6 ?? name;
-    check(host, `address ${JSON.stringify(redact(address))}: expected host:port`);
-    const isLoopback = isIPv4(host) ? host.startsWith("127.") : ["localhost", "::1"].includes(host);
-    check(this.token || isLoopback, `address ${address} is not on loopback, so set a client token`);
-    return { host, port: checkRange(`the port of ${host}`, Number(port), 1, 65_535) };
+    const server = parseAddress(address);
+    check(
+      this.token || isLoopback(server),
+      `address ${address} is not on loopback, so set a client token`,
+    );
+    return server;
   }
 
   domain(clusterId: string): string {
@@ -207,36 +132,34 @@ function checkSeeds(connect: readonly string[], isCluster: boolean): string[] {
     "connect must list strings of the form host:port",
   );
   check(isCluster || count === 1, `${count} addresses: give one, or set the cluster's identity`);
-  check(new Set(connect).size === count, "an address is listed twice");
-  return [...connect];
+  return connect.map((address) => trim(address, WHITESPACE));
 }
 
 function fingerprint(identity: string | undefined): Buffer {
   if (identity === undefined) return createHash("sha256").update("ticketing/single/v3").digest();
+  const digits = trim(identity, WHITESPACE);
   check(
-    /^[0-9a-f]{64}$/i.test(identity),
+    /^[0-9a-f]{64}$/i.test(digits),
     "the identity must be the 64 hex digits of `ticketing cluster fingerprint`",
   );
-  return Buffer.from(identity, "hex");
+  return Buffer.from(digits, "hex");
 }
 
-function checkToken(token: Buffer): KeyObject | undefined {
-  if (token.length === 0) return undefined;
-  check(
-    token.length >= limits.TOKEN_MIN_BYTES,
-    `the client token must have at least ${limits.TOKEN_MIN_BYTES} bytes`,
-  );
-  return createSecretKey(token);
-}
-
-/** Parses the certificates once, instead of on every reconnect. */
-function withContext(tls: ConnectionOptions): ConnectionOptions {
-  try {
-    return { secureContext: createSecureContext(tls), ...tls };
-  } catch (error) {
-    // Node quotes an invalid value, which could be a key or passphrase.
-    throw new InvalidArgumentError(`tls: ${(error as Error).message.split(" Received")[0]}`);
+/** An empty `token` means none. */
+function readToken({ token, tokenFile }: Config): KeyObject | undefined {
+  if (token === undefined && tokenFile !== undefined) {
+    return createSecretKey(parseFile("token_file", tokenFile, parseToken));
   }
+  return token?.length ? createSecretKey(parseToken(Buffer.from(token))) : undefined;
+}
+
+function readTls({ tls, tlsCa }: Config): TlsSource | undefined {
+  if (tlsCa === undefined) return tls && customTls(tls);
+  check(
+    !(tls?.ca || tls?.secureContext),
+    "tls_ca conflicts with tls.ca and tls.secureContext; set only one",
+  );
+  return trusting(parseFile("tls_ca", tlsCa, parseCertificates), tls);
 }
 
 function defaultName(): string {

@@ -1,8 +1,9 @@
 import { createHmac } from "node:crypto";
 import net from "node:net";
 import tls from "node:tls";
+import { type Endpoint, serverName } from "./address.js";
 import { realClock, Timer } from "./clock.js";
-import type { Endpoint, Settings } from "./config.js";
+import type { Settings } from "./config.js";
 import {
   FLOOD_BYTES,
   FLOOD_TAIL_MS,
@@ -64,7 +65,7 @@ export class Connection {
     private readonly settings: Settings,
     private readonly owner: ConnectionOwner,
   ) {
-    this.#socket = dial(settings.endpoint(owner.address), settings.tls).setNoDelay().unref();
+    this.#socket = dial(settings.endpoint(owner.address), settings.tls?.()).setNoDelay().unref();
     this.#socket
       .on("connect", () => {
         this.#stage = settings.tls ? "tls" : "hello";
@@ -255,10 +256,10 @@ export class Connection {
   }
 }
 
-function dial({ host, port }: Endpoint, options: tls.ConnectionOptions | undefined): net.Socket {
-  const servername = net.isIP(host) ? undefined : host;
+function dial(server: Endpoint, options: tls.ConnectionOptions | undefined): net.Socket {
+  const { host, port } = server;
   const socket = options
-    ? tls.connect({ servername, ...options, host, port })
+    ? tls.connect({ servername: serverName(server), ...options, host, port })
     : net.connect({ host, port });
   return socket.setKeepAlive(true, KEEPALIVE_IDLE_MS);
 }

@@ -8,6 +8,7 @@ export const PERMITS_MAX = 65_535;
 export const REASON_MAX_BYTES = 64;
 export const TOKEN_MIN_BYTES = 16;
 export const NAME_MAX_BYTES = 64;
+export const FILE_MAX_BYTES = 4 << 20;
 
 export const SEEDS_MAX = 16;
 export const SLOTS_MAX = 5;

@@ -1,0 +1,72 @@
+import { X509Certificate } from "node:crypto";
+import { InvalidArgumentError } from "./errors.js";
+import { check } from "./options.js";
+import { trim } from "./trim.js";
+
+const BEGIN = "-----BEGIN ";
+const END = "-----END ";
+const DASHES = "-----";
+const BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
+const BLANK = /[ \t\r\f]/;
+const OTHER_CERTIFICATE_LABELS = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
+
+/** Returns all the certificates of a PEM file. Node's own reader stops at a damaged one in silence. */
+export function parseCertificates(content: Buffer): X509Certificate[] {
+  // Latin-1 preserves every byte.
+  const text = content.toString("latin1");
+  check(!text.includes(BEGIN_UTF_16), "the PEM file has UTF-16 text; save it as UTF-8");
+  const [preamble = "", ...sections] = text.split(BEGIN);
+  check(!preamble.includes(END), "PEM section 1 lacks its BEGIN line");
+  const certificates = sections.flatMap(
+    (section, index) => parseSection(section, `PEM section ${index + 1}`) ?? [],
+  );
+  check(
+    certificates.length > 0,
+    "the file has no PEM certificate; convert DER with `openssl x509 -inform der`",
+  );
+  return certificates;
+}
+
+/** Parses the text from one `BEGIN` to the next. A key or the like has no result. */
+function parseSection(section: string, name: string): X509Certificate | undefined {
+  const [start = "", end, surplusEnd] = section.split(END, 3);
+  const [label = ""] = start.split(DASHES, 1);
+  check(
+    end?.startsWith(label + DASHES) && !label.includes("\n"),
+    `${name} lacks its BEGIN or END line`,
+  );
+  check(surplusEnd === undefined, `${name} is followed by a section that lacks its BEGIN line`);
+  check(
+    !OTHER_CERTIFICATE_LABELS.includes(label),
+    `${name} is not a plain CERTIFICATE; ` +
+      "convert it with `openssl x509` or `openssl pkcs7 -print_certs`",
+  );
+  if (label !== "CERTIFICATE") return undefined;
+  return parseDer(decodeBody(start.slice(label.length + DASHES.length), name), name);
+}
+
+function decodeBody(body: string, name: string): Buffer {
+  const lines = body.split("\n").map((line) => trim(line, BLANK));
+  check(
+    lines[0] === "" && lines.at(-1) === "",
+    `${name} has lost its line breaks; BEGIN and END need lines of their own`,
+  );
+  const base64 = lines.join("");
+  // Node's decoder skips invalid characters.
+  check(
+    base64.length % 4 === 0 && !/[^A-Za-z0-9+/]/.test(base64.replace(/==?$/, "")),
+    `${name} has invalid Base64`,
+  );
+  return Buffer.from(base64, "base64");
+}
+
+function parseDer(der: Buffer, name: string): X509Certificate {
+  try {
+    const certificate = new X509Certificate(der);
+    // Node ignores any bytes after the certificate.
+    if (certificate.raw.length === der.length) return certificate;
+  } catch {
+    // OpenSSL's message would only confuse.
+  }
+  throw new InvalidArgumentError(`${name} is not an X.509 certificate`);
+}
