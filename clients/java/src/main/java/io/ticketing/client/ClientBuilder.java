@@ -1,24 +1,18 @@
 package io.ticketing.client;
 
 import static io.ticketing.client.InvalidArgumentException.check;
-import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
 import java.net.InetAddress;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.security.GeneralSecurityException;
-import java.security.KeyStore;
-import java.security.cert.CertificateException;
-import java.security.cert.CertificateFactory;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.ThreadFactory;
 import java.util.function.Consumer;
 import javax.net.ssl.SSLContext;
-import javax.net.ssl.TrustManagerFactory;
 
 /**
  * Configures a {@link TicketingClient}. Invalid settings throw {@link InvalidArgumentException}, at
@@ -28,7 +22,7 @@ public final class ClientBuilder {
   private final List<Address> addresses;
   private final String identity;
   private Secret token = Secret.NONE;
-  private SSLContext tls;
+  private Tls tls;
   private boolean resume;
   private String name;
   private Duration silenceTimeout = Duration.ofSeconds(3);
@@ -36,62 +30,37 @@ public final class ClientBuilder {
 
   ClientBuilder(List<String> addresses, String identity) {
     this.addresses = addresses.stream().map(Address::parse).toList();
-    this.identity = identity;
+    this.identity = identity == null ? null : Text.trim(identity, Text.WHITESPACE);
   }
 
-  /** Sets the client token, a secret of at least 16 bytes. Required unless on loopback. */
+  /**
+   * Sets the client token, which is required unless on loopback. Blanks around its lines are
+   * ignored, and at least 16 bytes must remain.
+   */
   public ClientBuilder token(String token) {
-    return token(token.getBytes(UTF_8));
+    this.token = new Secret(ClientToken.parse(token.getBytes(UTF_8)));
+    return this;
   }
 
-  /** Reads the client token from a file, ignoring trailing whitespace. */
+  /** Reads the client token from a file: text as for {@link #token}, or random bytes. */
   public ClientBuilder tokenFile(Path path) {
-    try {
-      // Latin-1 preserves arbitrary bytes.
-      return token(
-          Files.readString(path, ISO_8859_1).replaceFirst("\\s+\\z", "").getBytes(ISO_8859_1));
-    } catch (IOException e) {
-      throw Redaction.unreadable("token_file", path, e);
-    }
-  }
-
-  private ClientBuilder token(byte[] token) {
-    check(
-        token.length >= Limits.TOKEN_MIN_BYTES,
-        "the client token needs at least %d bytes",
-        Limits.TOKEN_MIN_BYTES);
-    this.token = new Secret(token);
+    token = new Secret(InputFile.parse("token_file", path, ClientToken::parse));
     return this;
   }
 
   /** Enables TLS. Certificates are checked against each address's host. */
   public ClientBuilder tls(SSLContext context) {
-    tls = Objects.requireNonNull(context);
+    tls = Tls.of(Objects.requireNonNull(context));
     return this;
   }
 
-  /** Enables TLS, trusting only the certificates in this PEM file. */
+  /**
+   * Enables TLS, trusting only the certificates in this PEM file: roots, intermediate CAs or the
+   * servers' own. Each address's host must be in its certificate's subjectAltName.
+   */
   public ClientBuilder tlsCa(Path path) {
-    try (var in = Files.newInputStream(path)) {
-      var store = KeyStore.getInstance(KeyStore.getDefaultType());
-      store.load(null, null);
-      for (var certificate : CertificateFactory.getInstance("X.509").generateCertificates(in)) {
-        store.setCertificateEntry("ca-" + store.size(), certificate);
-      }
-      check(store.size() > 0, "tls_ca %s: no certificate found", path);
-      var trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
-      trust.init(store);
-      var context = SSLContext.getInstance("TLS");
-      context.init(null, trust.getTrustManagers(), null);
-      return tls(context);
-    } catch (CertificateException e) {
-      // The parser's message can quote the file, which might be a secret.
-      throw new InvalidArgumentException("tls_ca " + path + ": expected PEM certificates");
-    } catch (IOException e) {
-      throw Redaction.unreadable("tls_ca", path, e);
-    } catch (GeneralSecurityException e) {
-      throw new InvalidArgumentException("tls_ca " + path + ": " + e);
-    }
+    tls = Tls.trusting(InputFile.parse("tls_ca", path, Pem::parseCertificates));
+    return this;
   }
 
   /**

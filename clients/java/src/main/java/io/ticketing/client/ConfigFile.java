@@ -2,130 +2,88 @@ package io.ticketing.client;
 
 import static io.ticketing.client.InvalidArgumentException.check;
 
-import java.io.IOException;
-import java.nio.file.Files;
+import java.nio.file.InvalidPathException;
 import java.nio.file.Path;
-import java.util.ArrayList;
-import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
-import java.util.Map;
-import java.util.Set;
-import java.util.regex.Matcher;
-import java.util.regex.Pattern;
 
-/**
- * Reads {@code client.toml}. To avoid a dependency, it parses only the TOML that this file needs:
- * comments, booleans, single-line strings and arrays of them.
- */
+/** The settings in a {@code client.toml}. Those that it omits are null. */
 final class ConfigFile {
-  private static final String BLANK = "(?:\\s|#[^\n]*+)*+";
-  private static final Pattern ESCAPE =
-      Pattern.compile("\\\\(u\\p{XDigit}{4}|U00(?:0\\p{XDigit}|10)\\p{XDigit}{4}|[btnfr\"\\\\])");
-
   private final Path path;
-  private final String text;
-  private final Set<String> seen = new HashSet<>();
-  private final List<String> connect = new ArrayList<>();
-  private final Map<String, String> values = new HashMap<>();
-  private int position;
+  private final TomlReader toml;
+  private List<String> connect = List.of();
+  private String identity;
+  private Path tokenFile;
+  private Path tlsCa;
+  private boolean resume;
 
-  private ConfigFile(Path path) throws IOException {
+  private ConfigFile(Path path, byte[] content) {
     this.path = path;
-    // Some Windows tools write a byte order mark.
-    text = Files.readString(path).replaceFirst("^\uFEFF", "");
-    for (take(BLANK); position < text.length(); take(BLANK)) {
-      parseSetting();
+    var text = Text.decode(content);
+    check(text.isPresent(), "the file is not UTF-8; save it as UTF-8");
+    toml = new TomlReader(text.get());
+    var seen = new HashSet<String>();
+    while (toml.hasNextKey()) {
+      String key = toml.key();
+      if (!seen.add(key)) {
+        throw toml.error(key + " is set twice");
+      }
+      readValue(key);
+      toml.endLine();
     }
+    check(!connect.isEmpty(), "connect is missing or empty; list the server addresses");
   }
 
   static ClientBuilder load(Path path) {
-    try {
-      return new ConfigFile(path).builder();
-    } catch (IOException e) {
-      throw Redaction.unreadable("config file", path, e);
-    }
+    return InputFile.parse("config file", path, content -> new ConfigFile(path, content)).builder();
   }
 
   private ClientBuilder builder() {
-    check(!connect.isEmpty(), "%s: connect is missing; list the server addresses", path);
-    var builder = new ClientBuilder(connect, values.get("identity"));
-    String token = System.getenv().getOrDefault("TICKETING_CLIENT_TOKEN", "");
-    if (!token.isEmpty()) {
-      builder.token(token.replaceFirst("\n\\z", ""));
-    } else if (values.containsKey("token_file")) {
-      builder.tokenFile(path.resolveSibling(values.get("token_file")));
+    var builder = new ClientBuilder(connect, identity).resume(resume);
+    var token = ClientToken.fromEnvironment();
+    if (token.isPresent()) {
+      builder.token(token.get());
+    } else if (tokenFile != null) {
+      builder.tokenFile(tokenFile);
     }
-    if (values.containsKey("tls_ca")) {
-      builder.tlsCa(path.resolveSibling(values.get("tls_ca")));
-    }
-    return builder.resume("true".equals(values.get("resume")));
+    return tlsCa == null ? builder : builder.tlsCa(tlsCa);
   }
 
-  private void parseSetting() {
-    String key = expect("([\"']?)[\\w-]+\\1", "a key").replaceAll("[\"']", "");
-    expect("[ \t]*=[ \t]*", "=");
-    if (!seen.add(key)) {
-      throw error(key + " is set twice");
-    }
+  private void readValue(String key) {
     switch (key) {
-      case "connect" -> parseAddresses();
-      case "identity", "token_file", "tls_ca" -> values.put(key, parseString());
-      case "resume" -> values.put(key, expect("true|false", "true or false"));
+      case "connect" -> connect = toml.strings();
+      case "identity" -> identity = readText(key);
+      case "token_file" -> tokenFile = readPath(key);
+      case "tls_ca" -> tlsCa = readPath(key);
+      case "resume" -> resume = toml.bool();
       default -> {
         // A base64 token with padding looks like a key.
-        String shown = key.length() < Limits.TOKEN_MIN_BYTES ? " " + key : "";
-        throw error(
-            "unknown key" + shown + "; expected connect, identity, token_file, tls_ca or resume");
+        boolean isShown = key.length() < Limits.TOKEN_MIN_BYTES && key.matches("\\p{Print}+");
+        throw toml.error(
+            "unknown key%s; expected connect, identity, token_file, tls_ca or resume"
+                .formatted(isShown ? " " + key : ""));
       }
     }
-    expect("[ \t]*(#[^\n]*)?(\r?\n|\\z)", "the end of the line");
   }
 
-  private void parseAddresses() {
-    expect("\\[" + BLANK, "a list of addresses");
-    while (take("]") == null) {
-      connect.add(parseString());
-      expect(BLANK + "(,|(?=]))" + BLANK, "a comma or ]");
+  private String readText(String key) {
+    String value = toml.string();
+    if (value.isEmpty()) {
+      throw toml.error(key + " is empty; set it or remove it");
     }
+    return value;
   }
 
-  private String parseString() {
-    String quoted = expect("'[^'\n]*'|\"(?:[^\"\\\\\n]|" + ESCAPE + ")*+\"", "a quoted string");
-    String body = quoted.substring(1, quoted.length() - 1);
-    return quoted.startsWith("'")
-        ? body
-        : ESCAPE
-            .matcher(body)
-            .replaceAll(match -> Matcher.quoteReplacement(unescape(match.group())));
-  }
-
-  private static String unescape(String escape) {
-    return escape.length() == 2
-        ? escape.translateEscapes()
-        : Character.toString(Integer.parseInt(escape.substring(2), 16));
-  }
-
-  private String take(String regex) {
-    Matcher match = Pattern.compile(regex).matcher(text).region(position, text.length());
-    if (!match.lookingAt()) {
-      return null;
+  private Path readPath(String key) {
+    String value = readText(key);
+    if (value.chars().anyMatch(Character::isISOControl)) {
+      throw toml.error(
+          key + " has a control character; put a path with backslashes in 'single quotes'");
     }
-    position = match.end();
-    return match.group();
-  }
-
-  private String expect(String regex, String what) {
-    String found = take(regex);
-    if (found == null) {
-      throw error("expected " + what);
+    try {
+      return path.resolveSibling(value);
+    } catch (InvalidPathException e) {
+      throw toml.error(key + " is not a valid path on this system, or in this locale");
     }
-    return found;
-  }
-
-  /** The message does not quote the line, which might contain a secret. */
-  private InvalidArgumentException error(String reason) {
-    long line = 1 + text.chars().limit(position).filter(c -> c == '\n').count();
-    return new InvalidArgumentException(path + ", line " + line + ": " + reason);
   }
 }

@@ -15,7 +15,6 @@ import java.security.MessageDigest;
 import java.security.cert.CertificateException;
 import java.util.HexFormat;
 import javax.crypto.Mac;
-import javax.net.ssl.SSLContext;
 import javax.net.ssl.SSLSocket;
 
 /** Connects and authenticates. */
@@ -51,7 +50,7 @@ final class Handshake {
     tcp.setTcpNoDelay(true);
     tcp.setKeepAlive(true);
     tcp.setSoTimeout(Limits.HANDSHAKE_TIMEOUT_MS);
-    Socket socket = settings.tls() == null ? tcp : startTls(settings.tls(), address, tcp);
+    Socket socket = settings.tls() == null ? tcp : startTls(settings.tls().wrap(tcp, address));
     byte[] hello = readHello(socket, socket == tcp ? readOrDetectTls(tcp) : read(socket));
     socket.getOutputStream().write(proof(settings, hello));
     byte result = read(socket);
@@ -77,15 +76,7 @@ final class Handshake {
     }
   }
 
-  private static Socket startTls(SSLContext context, Address address, Socket tcp)
-      throws IOException {
-    var socket =
-        (SSLSocket)
-            context.getSocketFactory().createSocket(tcp, address.host(), address.port(), true);
-    var parameters = socket.getSSLParameters();
-    // Without this, Java accepts a trusted certificate for any host.
-    parameters.setEndpointIdentificationAlgorithm("HTTPS");
-    socket.setSSLParameters(parameters);
+  private static Socket startTls(SSLSocket socket) throws IOException {
     try {
       socket.startHandshake();
     } catch (IOException e) {

@@ -16,6 +16,7 @@ final class Limits {
   static final int REASON_MAX_BYTES = 64;
   static final int NAME_MAX_BYTES = 64;
   static final int TOKEN_MIN_BYTES = 16;
+  static final int FILE_MAX_BYTES = 4 << 20;
   static final Duration WAIT_MAX = Duration.ofSeconds(255);
   static final Duration LEASE_MIN = Duration.ofSeconds(1);
   static final Duration LEASE_MAX = Duration.ofSeconds(250);

@@ -1,7 +1,5 @@
 package io.ticketing.client;
 
-import java.io.IOException;
-import java.nio.file.Path;
 import java.util.regex.Pattern;
 
 /** Keeps a token or a key that was given instead of a file name or an address out of errors. */
@@ -14,12 +12,5 @@ final class Redaction {
     boolean isPlain =
         value.length() < Limits.TOKEN_MIN_BYTES || EXTENSION_OR_PORT.matcher(value).find();
     return isPlain ? value : "<redacted>";
-  }
-
-  /** The result has no cause, because that would quote the path. */
-  static InvalidArgumentException unreadable(String setting, Path path, IOException error) {
-    String name = path.toString();
-    String cause = error.toString().replace(": " + name, "");
-    return new InvalidArgumentException(setting + " " + of(name) + ": " + cause);
   }
 }

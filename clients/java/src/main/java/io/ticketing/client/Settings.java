@@ -4,15 +4,13 @@ import static io.ticketing.client.InvalidArgumentException.check;
 
 import java.util.List;
 import java.util.Locale;
-import java.util.Set;
-import javax.net.ssl.SSLContext;
 
 /** A client's validated settings. {@code identity} and {@code tls} may be null. */
 record Settings(
     List<Address> addresses,
     String identity,
     Secret token,
-    SSLContext tls,
+    Tls tls,
     boolean resume,
     String name,
     long silenceNs) {
@@ -22,7 +20,9 @@ record Settings(
         identity == null ? count == 1 : count >= 1 && count <= Limits.SEEDS_MAX,
         "connect has %d addresses: give one without an identity, or 1 to 16 with one",
         count);
-    check(Set.copyOf(addresses).size() == count, "an address is listed twice; list each node once");
+    check(
+        addresses.stream().map(Address::canonical).distinct().count() == count,
+        "an address is listed twice; list each node once");
     check(
         identity == null || identity.matches("\\p{XDigit}{64}"),
         "identity must be the 64 hex digits from `ticketing cluster fingerprint`");

@@ -61,7 +61,7 @@ class ConfigFileTest {
       })
   void errorsNameTheLineWithoutQuotingIt(String line) {
     var error = assertThrows(InvalidArgumentException.class, () -> load("resume = true\n" + line));
-    assertTrue(error.getMessage().contains("client.toml, line 2"), error.getMessage());
+    assertTrue(error.getMessage().contains("client.toml: line 2"), error.getMessage());
     assertFalse(error.getMessage().contains("secret"));
   }
 
