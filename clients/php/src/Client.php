@@ -9,7 +9,7 @@ use SensitiveParameter;
 use SensitiveParameterValue;
 use Ticketing\Event\AcquireEnded;
 use Ticketing\Exception\{InvalidArgumentException, LeaseTooShortException, LockLostException, TicketingException};
-use Ticketing\Internal\{Backend, Gateways, Grant, Hook, Http, Keys, Options, Released, RequestEnd};
+use Ticketing\Internal\{Backend, BearerToken, File, Gateways, Grant, Hook, Http, Keys, Options, Released, RequestEnd};
 
 /** Takes locks through `ticketing gateway`. Creating a client opens no connection. Numeric durations are seconds. */
 final class Client
@@ -22,7 +22,7 @@ final class Client
 
     /**
      * @param string|list<string>|Backend $connect The URLs of one cluster's gateways, in order of preference.
-     * @param ?string $token The gateways' bearer token.
+     * @param ?string $token The gateways' bearer token: at least 16 bytes. Blanks around it are ignored.
      * @param ?string $tokenFile The file with that token, if `$token` is null.
      * @param ?string $tlsCa For https:// URLs, trust only the certificates in this PEM file.
      * @param ?callable(object): mixed $onEvent Receives the objects of Ticketing\Event at the end of each call.
@@ -36,7 +36,8 @@ final class Client
         ?callable $onEvent = null,
     ) {
         $this->hook = new Hook($onEvent);
-        $secret = new SensitiveParameterValue($token ?? self::readToken($tokenFile));
+        $token ??= $tokenFile === null ? null : File::read('tokenFile', $tokenFile);
+        $secret = new SensitiveParameterValue($token === null ? null : BearerToken::parse($token));
         $this->backend = $connect instanceof Backend
             ? $connect
             : new Gateways(self::urls((array) $connect, $tlsCa), new Http($secret, $tlsCa, $this->hook));
@@ -148,15 +149,6 @@ final class Client
         throw new LeaseTooShortException(
             sprintf('not acquired: only %.3F s of the lease was left; use a longer lease', max(0, $left))
         );
-    }
-
-    private static function readToken(#[SensitiveParameter] ?string $file): ?string
-    {
-        // The name is not quoted, because it may be the token itself.
-        if ($file !== null && !(is_file($file) && is_readable($file))) {
-            throw new InvalidArgumentException('tokenFile is not a readable file');
-        }
-        return $file === null ? null : rtrim((string) file_get_contents($file));
     }
 
     private static function urls(#[SensitiveParameter] array $urls, #[SensitiveParameter] ?string $tlsCa): array

@@ -101,17 +101,14 @@ final class GatewaysTest extends TestCase
 
     public function testConfigurationErrorsNameTheirCause(): void
     {
-        $key = openssl_pkey_new(['private_key_type' => OPENSSL_KEYTYPE_EC, 'curve_name' => 'prime256v1']);
-        $certificate = openssl_csr_sign(openssl_csr_new(['commonName' => 'localhost'], $key), null, $key, 1);
-        openssl_pkey_export_to_file($key, "$this->dir/key");
-        openssl_x509_export_to_file($certificate, $ca = "$this->dir/cert");
+        $ca = $this->issue('cert', 'subjectAltName = DNS:localhost');
         file_put_contents("$this->dir/token", self::SECRET . "\n");
-        $byAddress = $this->gateway('--bearer-token-file=token', '--tls-cert=cert', '--tls-key=key');
+        $byAddress = $this->gateway('--bearer-token-file=token', '--tls-cert=cert', '--tls-key=cert.key');
         $url = str_replace('127.0.0.1', 'localhost', $byAddress);
         $locks = new Client($url, tokenFile: "$this->dir/token", tlsCa: $ca);
         $this->assertTrue($locks->acquire($this->key, lease: 250)->release());
         $cases = [
-            ['token', new Client($url, token: 'wrong', tlsCa: $ca)],
+            ['token', new Client($url, token: 'the-wrong-bearer-token', tlsCa: $ca)],
             ['tlsCa', new Client($url)],
             ['tlsCa', new Client($byAddress, tlsCa: $ca)],
             ['TLS', new Client(str_replace('https', 'http', $url))],

@@ -36,6 +36,21 @@ abstract class TestCase extends \PHPUnit\Framework\TestCase
         return $this->serve($binary, 'gateway', "--config=$config", '--listen=127.0.0.1:0', ...$flags);
     }
 
+    /** Writes a certificate to the file `$name`, and its key to `$name.key`. Returns the certificate's path. */
+    protected function issue(string $name, string $extensions, ?string $issuer = null): string
+    {
+        $path = "$this->dir/$name";
+        file_put_contents("$path.cnf", "[req]\ndistinguished_name = dn\n[dn]\n[own]\n$extensions\n");
+        $options = ['config' => "$path.cnf", 'x509_extensions' => 'own', 'digest_alg' => 'sha256'];
+        $key = openssl_pkey_new(['private_key_type' => OPENSSL_KEYTYPE_EC, 'curve_name' => 'prime256v1']);
+        openssl_pkey_export_to_file($key, "$path.key");
+        $request = openssl_csr_new(['commonName' => $name], $key, $options);
+        $signer = $issuer === null ? [null, $key] : ["file://$issuer", "file://$issuer.key"];
+        $certificate = openssl_csr_sign($request, $signer[0], $signer[1], 1, $options, random_int(1, PHP_INT_MAX));
+        openssl_x509_export_to_file($certificate, $path);
+        return $path;
+    }
+
     protected function serve(string ...$command): string
     {
         $line = (string) fgets($this->start(...$command));

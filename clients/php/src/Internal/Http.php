@@ -7,7 +7,6 @@ namespace Ticketing\Internal;
 use SensitiveParameter;
 use SensitiveParameterValue;
 use Ticketing\Event\{Connected, Disconnected};
-use Ticketing\Exception\InvalidArgumentException;
 
 /** @internal Sends each request at most once, and keeps one idle connection per gateway. */
 final class Http
@@ -18,18 +17,14 @@ final class Http
     private array $isUp = [];
     /** @var array<string, Connection> A connection in use is absent, so a call from a signal handler opens its own. */
     private array $idle = [];
+    private readonly array $tlsOptions;
 
     public function __construct(
         private readonly SensitiveParameterValue $token,
-        #[SensitiveParameter] private readonly ?string $tlsCa,
+        #[SensitiveParameter] ?string $tlsCa,
         private readonly Hook $hook,
     ) {
-        if ($token->getValue() !== null && !preg_match('/\A[!-~]+\z/', $token->getValue())) {
-            throw new InvalidArgumentException('the token must be printable ASCII without spaces, and not empty');
-        }
-        if ($tlsCa !== null && !(is_file($tlsCa) && is_readable($tlsCa))) {
-            throw new InvalidArgumentException('tlsCa is not a readable file');
-        }
+        $this->tlsOptions = $tlsCa === null ? [] : self::trusting($tlsCa);
     }
 
     /** Returns the reply's fields. Any failure has a `code` and a `detail`, as in the gateway's problem documents. */
@@ -64,14 +59,19 @@ final class Http
             CURLOPT_NOSIGNAL => true,
             // Do not send the token to a proxy from the environment.
             CURLOPT_PROXY => '',
-        ]);
-        if ($this->tlsCa !== null) {
-            // A file is no directory of certificates, so this stops libcurl from also trusting the system's.
-            curl_setopt_array($curl, [CURLOPT_CAINFO => $this->tlsCa, CURLOPT_CAPATH => $this->tlsCa]);
-        }
+        ] + $this->tlsOptions);
         $idle = $this->idle[$url] ?? null;
         unset($this->idle[$url]);
         return new Transfer($curl, $idle?->isReusableFor($operation) ? $idle : new Connection());
+    }
+
+    private static function trusting(#[SensitiveParameter] string $file): array
+    {
+        $certificates = Pem::certificates(File::read('tlsCa', $file));
+        // A file is no directory of certificates, so this stops libcurl from also trusting the system's.
+        $options = [CURLOPT_CAINFO => $file, CURLOPT_CAPATH => $file];
+        // The blob overrides CAINFO. Before 7.77, libcurl can only read the file itself.
+        return defined('CURLOPT_CAINFO_BLOB') ? $options + [CURLOPT_CAINFO_BLOB => $certificates] : $options;
     }
 
     /**
@@ -115,7 +115,8 @@ final class Http
             $number === CURLE_UNSUPPORTED_PROTOCOL => 'check the port in `connect`, and use https:// for TLS',
             // libcurl reconnects before it finds that it cannot repeat the request, so that error may be the last.
             $transfer->wasSent() => null,
-            $number === CURLE_SSL_CACERT, $number === CURLE_SSL_CACERT_BADFILE => 'TLS: check `tlsCa` and the host',
+            $number === CURLE_SSL_CACERT => 'TLS: check `tlsCa` and the host',
+            $number === CURLE_SSL_CACERT_BADFILE => 'TLS: each PEM certificate in `tlsCa` must be valid X.509',
             $isPlain => 'the gateway does not use TLS; use http:// in `connect`',
             default => null,
         };

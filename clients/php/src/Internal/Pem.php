@@ -1,0 +1,81 @@
+<?php
+
+declare(strict_types=1);
+
+namespace Ticketing\Internal;
+
+use SensitiveParameter;
+use Ticketing\Exception\InvalidArgumentException;
+
+/** @internal Reads the `tlsCa` file, which may also hold a private key. */
+final class Pem
+{
+    private const BEGIN = '-----BEGIN ';
+    private const END = '-----END ';
+    private const DASHES = '-----';
+    private const BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
+    private const OTHER_CERTIFICATE_LABELS = ['TRUSTED CERTIFICATE', 'X509 CERTIFICATE', 'PKCS7'];
+
+    /** Returns all the certificates in the layout that every TLS library reads. libcurl parses their X.509. */
+    public static function certificates(#[SensitiveParameter] string $content): string
+    {
+        if (str_contains($content, self::BEGIN_UTF_16)) {
+            throw self::invalid('the PEM file has UTF-16 text; save it as UTF-8');
+        }
+        $sections = explode(self::BEGIN, $content);
+        if (str_contains($sections[0], self::END)) {
+            throw self::invalid('PEM section 1 lacks its BEGIN line');
+        }
+        $certificates = '';
+        for ($number = 1; $number < count($sections); $number++) {
+            $certificates .= self::section($sections[$number], "PEM section $number");
+        }
+        return $certificates
+            ?: throw self::invalid('the file has no PEM certificate; convert DER with `openssl x509 -inform der`');
+    }
+
+    /** Takes the text from one BEGIN to the next. The result is empty for a key or the like. */
+    private static function section(#[SensitiveParameter] string $section, string $name): string
+    {
+        [$start, $end, $surplusEnd] = explode(self::END, $section, 3) + [1 => '', 2 => null];
+        [$label, $body] = explode(self::DASHES, $start, 2) + [1 => ''];
+        if (!str_starts_with($end, $label . self::DASHES) || str_contains($label, "\n")) {
+            throw self::invalid("$name lacks its BEGIN or END line");
+        }
+        if ($surplusEnd !== null) {
+            throw self::invalid("$name is followed by a section that lacks its BEGIN line");
+        }
+        if (in_array($label, self::OTHER_CERTIFICATE_LABELS, true)) {
+            throw self::invalid(
+                "$name is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`"
+            );
+        }
+        if ($label !== 'CERTIFICATE') {
+            return '';
+        }
+        $lines = chunk_split(self::base64($body, $name), 64, "\n");
+        return "-----BEGIN CERTIFICATE-----\n$lines-----END CERTIFICATE-----\n";
+    }
+
+    private static function base64(#[SensitiveParameter] string $body, string $name): string
+    {
+        $body = trim($body, " \t\r\f");
+        if (!str_starts_with($body, "\n") || !str_ends_with($body, "\n")) {
+            throw self::invalid("$name has lost its line breaks; BEGIN and END need lines of their own");
+        }
+        // An array of all the lines could exceed the memory limit.
+        $base64 = '';
+        for ($start = 0; ($end = strpos($body, "\n", $start)) !== false; $start = $end + 1) {
+            $base64 .= trim(substr($body, $start, $end - $start), " \t\r\f");
+        }
+        if (strlen($base64) % 4 !== 0 || !preg_match('~\A[A-Za-z0-9+/]++={0,2}\z~', $base64)) {
+            throw self::invalid("$name has invalid Base64");
+        }
+        return $base64;
+    }
+
+    private static function invalid(string $reason): InvalidArgumentException
+    {
+        return new InvalidArgumentException("tlsCa: $reason");
+    }
+}
