@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ChildStdout, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -27,7 +27,7 @@ type Routes = Mutex<HashMap<u64, Sender<String>>>;
 pub struct Config(TempDir);
 
 impl Config {
-    pub fn new(text: &str) -> Self {
+    pub fn new(text: &(impl AsRef<[u8]> + ?Sized)) -> Self {
         Self(temp_dir()).with_file("client.toml", text)
     }
 
@@ -36,12 +36,16 @@ impl Config {
         Self::new(&format!("connect = [\"{address}\"]\n{extra}\n"))
     }
 
-    pub fn with_file(self, name: &str, text: &str) -> Self {
+    pub fn with_file(self, name: &str, text: &(impl AsRef<[u8]> + ?Sized)) -> Self {
         // A temporary file is private, as the gateway requires of a token.
         let file = NamedTempFile::new_in(&self.0).expect("create file");
         std::fs::write(&file, text).expect("write file");
-        file.persist(self.0.path().join(name)).expect("rename file");
+        file.persist(self.path(name)).expect("rename file");
         self
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
     }
 
     pub fn command(&self) -> Command {
@@ -252,6 +256,11 @@ impl Driver {
 
     pub fn ending(&self, ticket: &Ticket, margin_ms: u64) -> Call {
         self.send(&format!("ending\t{}\t{margin_ms}", ticket.id))
+    }
+
+    pub fn try_config(&self, config: &Config) -> Call {
+        let path = config.path("client.toml");
+        self.send(&format!("try_config\t{}", path.display()))
     }
 
     pub fn close(&self) -> Call {

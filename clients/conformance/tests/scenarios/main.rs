@@ -8,6 +8,7 @@ mod discovery;
 mod driver;
 mod fake;
 mod faults;
+mod inputs;
 mod mixed;
 mod replies;
 mod resume;
