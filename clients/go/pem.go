@@ -13,13 +13,12 @@ const (
 	pemEnd        = "-----END "
 	pemDashes     = "-----"
 	pemBeginUTF16 = "B\x00E\x00G\x00I\x00N\x00"
-	pemBlanks     = " \t\r\f"
 )
 
 // parseCertificates returns all the certificates of a PEM file, or an error. It does not use
 // encoding/pem, which skips a damaged section in silence.
 func parseCertificates(content []byte) (certificates []*x509.Certificate, err error) {
-	text := string(content)
+	text := strings.ReplaceAll(string(content), "\r", "\n")
 	if strings.Contains(text, pemBeginUTF16) {
 		return nil, errors.New("the PEM file has UTF-16 text; save it as UTF-8")
 	}
@@ -69,10 +68,7 @@ func parseSection(section string) (*x509.Certificate, error) {
 }
 
 func decodeBody(body string) ([]byte, error) {
-	lines := strings.Split(body, "\n")
-	for i, line := range lines {
-		lines[i] = strings.Trim(line, pemBlanks)
-	}
+	lines := strings.Split(strings.NewReplacer(" ", "", "\t", "", "\f", "").Replace(body), "\n")
 	if lines[0] != "" || lines[len(lines)-1] != "" {
 		return nil, errors.New("has lost its line breaks; BEGIN and END need lines of their own")
 	}

@@ -1,19 +1,18 @@
 import { X509Certificate } from "node:crypto";
 import { InvalidArgumentError } from "./errors.js";
 import { check } from "./options.js";
-import { trim } from "./trim.js";
 
 const BEGIN = "-----BEGIN ";
 const END = "-----END ";
 const DASHES = "-----";
 const BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
-const BLANK = /[ \t\r\f]/;
+const BLANKS = /[ \t\f]/g;
 const OTHER_CERTIFICATE_LABELS = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
 
 /** Returns all the certificates of a PEM file. Node's own reader stops at a damaged one in silence. */
 export function parseCertificates(content: Buffer): X509Certificate[] {
   // Latin-1 preserves every byte.
-  const text = content.toString("latin1");
+  const text = content.toString("latin1").replaceAll("\r", "\n");
   check(!text.includes(BEGIN_UTF_16), "the PEM file has UTF-16 text; save it as UTF-8");
   const [preamble = "", ...sections] = text.split(BEGIN);
   check(!preamble.includes(END), "PEM section 1 lacks its BEGIN line");
@@ -46,7 +45,7 @@ function parseSection(section: string, name: string): X509Certificate | undefine
 }
 
 function decodeBody(body: string, name: string): Buffer {
-  const lines = body.split("\n").map((line) => trim(line, BLANK));
+  const lines = body.replace(BLANKS, "").split("\n");
   check(
     lines[0] === "" && lines.at(-1) === "",
     `${name} has lost its line breaks; BEGIN and END need lines of their own`,

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use ticketing_protocol::limits::ADDRESS_MAX_BYTES;
 use ticketing_protocol::redact;
 
+const INVALID_HOST: &str =
+    "is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]";
+
 /// An IP address or a host name. Parsing normalizes different spellings of the same host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
@@ -142,7 +145,7 @@ impl FromStr for Host {
         };
         let reason = match ip.map(|ip| ip.to_canonical()) {
             Ok(ip) if ip.is_multicast() || ip == Ipv4Addr::BROADCAST => {
-                "is not a unicast address; use one of the host's own"
+                "is a multicast or broadcast address; use one of the host's own"
             }
             // These addresses need an interface number, which differs from host to host.
             Ok(IpAddr::V6(ip)) if ip.is_unicast_link_local() => {
@@ -152,9 +155,7 @@ impl FromStr for Host {
             Err(_) if DnsName::try_from(text).is_ok() => {
                 return Ok(Self::Name(text.to_ascii_lowercase()));
             }
-            Err(_) => {
-                "is not a valid host; write it like node-1.example.com, 10.0.0.1 or [fd00::1]"
-            }
+            Err(_) => INVALID_HOST,
         };
         Err(AddressError::new(text, reason))
     }

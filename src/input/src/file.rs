@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::path::Path;
 
-const BYTE_ORDER_MARK: char = '\u{feff}';
+pub(crate) const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// What word processors make of quotes.
 pub const TYPOGRAPHIC_QUOTES: [char; 5] = ['“', '”', '„', '‘', '’'];
@@ -52,7 +52,7 @@ pub fn read_up_to(path: &Path, mib_max: u64) -> io::Result<Vec<u8>> {
 /// [`ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(bytes: &[u8]) -> io::Result<&str> {
     match str::from_utf8(bytes) {
-        Ok(text) => Ok(text.trim_start_matches(BYTE_ORDER_MARK)),
+        Ok(text) => Ok(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)),
         Err(error) => {
             let line = line_at(bytes, error.valid_up_to());
             let message = format!("line {line} is not valid UTF-8; save the file as UTF-8");

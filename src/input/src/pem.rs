@@ -9,6 +9,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
+/// In either byte order, as the `>>` of Windows PowerShell appends it.
+const BEGIN_IN_UTF_16: &[u8] = b"B\0E\0G\0I\0N\0";
 const DASHES: &[u8] = b"-----";
 
 /// The cause and a remedy, without any byte of the file.
@@ -16,13 +18,13 @@ const DASHES: &[u8] = b"-----";
 pub enum PemError {
     #[error("a PEM section lacks its BEGIN or its END line; copy the whole file again")]
     Incomplete,
+    #[error("the PEM file has UTF-16 text; save it as UTF-8")]
+    Utf16,
     #[error("a BEGIN line is malformed; the file must be PEM, with its line breaks intact")]
     MalformedBegin,
     #[error("a PEM section is damaged; copy the file again, with its line breaks intact")]
     Damaged,
-    #[error(
-        "it contains no certificate; it must be PEM, in ASCII or UTF-8 (`openssl x509 -inform der` converts DER)"
-    )]
+    #[error("it contains no certificate; it must be PEM (`openssl x509 -inform der` converts DER)")]
     NoCertificate,
     #[error(
         "a PEM section wraps certificates in another format; convert it with `openssl x509` or `openssl pkcs7 \
@@ -31,9 +33,7 @@ pub enum PemError {
     WrappedCertificate,
     #[error("a PEM certificate is not valid X.509; replace it")]
     NotX509,
-    #[error(
-        "it contains no private key; it must be PEM, in ASCII or UTF-8 (`openssl pkey -inform der` converts DER)"
-    )]
+    #[error("it contains no private key; it must be PEM (`openssl pkey -inform der` converts DER)")]
     NoKey,
     #[error("the key has a passphrase; remove that with `openssl pkey -in OLD -out NEW`")]
     EncryptedKey,
@@ -105,6 +105,9 @@ fn certificate_sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
 }
 
 fn sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
+    if memmem::find(bytes, BEGIN_IN_UTF_16).is_some() {
+        return Err(PemError::Utf16);
+    }
     let starts = Vec::from_iter(memmem::find_iter(bytes, BEGIN));
     if starts.len() != memmem::find_iter(bytes, END).count() {
         return Err(PemError::Incomplete);

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use ticketing_protocol::redact;
 
-use crate::file::{TYPOGRAPHIC_QUOTES, line_at};
+use crate::file::{BYTE_ORDER_MARK, TYPOGRAPHIC_QUOTES, line_at};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {reason}")]
@@ -16,6 +16,11 @@ pub struct SyntaxError {
 /// # Errors
 /// The text is not TOML, or does not have the keys and types of `T`.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxError> {
+    // The parser would skip this one too, and those of the other libraries would not.
+    if text.starts_with(BYTE_ORDER_MARK) {
+        let reason = "the file has a second byte order mark; remove it".to_owned();
+        return Err(SyntaxError { line: 1, reason });
+    }
     toml::from_str(text).map_err(|error| {
         let line = line_at(text.as_bytes(), error.span().map_or(0, |span| span.start));
         let hint = hint(text.lines().nth(line - 1).unwrap_or_default());

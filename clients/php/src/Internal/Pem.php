@@ -22,7 +22,7 @@ final class Pem
         if (str_contains($content, self::BEGIN_UTF_16)) {
             throw self::invalid('the PEM file has UTF-16 text; save it as UTF-8');
         }
-        $sections = explode(self::BEGIN, $content);
+        $sections = explode(self::BEGIN, strtr($content, "\r", "\n"));
         if (str_contains($sections[0], self::END)) {
             throw self::invalid('PEM section 1 lacks its BEGIN line');
         }
@@ -59,15 +59,11 @@ final class Pem
 
     private static function base64(#[SensitiveParameter] string $body, string $name): string
     {
-        $body = trim($body, " \t\r\f");
+        $body = str_replace([' ', "\t", "\f"], '', $body);
         if (!str_starts_with($body, "\n") || !str_ends_with($body, "\n")) {
             throw self::invalid("$name has lost its line breaks; BEGIN and END need lines of their own");
         }
-        // An array of all the lines could exceed the memory limit.
-        $base64 = '';
-        for ($start = 0; ($end = strpos($body, "\n", $start)) !== false; $start = $end + 1) {
-            $base64 .= trim(substr($body, $start, $end - $start), " \t\r\f");
-        }
+        $base64 = str_replace("\n", '', $body);
         if (strlen($base64) % 4 !== 0 || !preg_match('~\A[A-Za-z0-9+/]++={0,2}\z~', $base64)) {
             throw self::invalid("$name has invalid Base64");
         }

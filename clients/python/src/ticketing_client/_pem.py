@@ -6,7 +6,7 @@ _BEGIN = b"-----BEGIN "
 _END = b"-----END "
 _DASHES = b"-----"
 _BEGIN_UTF_16 = b"B\0E\0G\0I\0N\0"
-_BLANKS = b" \t\r\f"
+_BLANKS = b" \t\f"
 _OTHER_CERTIFICATE_LABELS = (b"TRUSTED CERTIFICATE", b"X509 CERTIFICATE", b"PKCS7")
 
 
@@ -14,7 +14,7 @@ def parse_certificates(content: bytes) -> dict[int, bytes]:
     """Return the DER of every certificate by its section's number, or raise `ValueError`."""
     if _BEGIN_UTF_16 in content:
         raise ValueError("the PEM file has UTF-16 text; save it as UTF-8")
-    preamble, *sections = content.split(_BEGIN)
+    preamble, *sections = content.replace(b"\r", b"\n").split(_BEGIN)
     if _END in preamble:
         raise ValueError("PEM section 1 lacks its BEGIN line")
     certificates = {}
@@ -48,7 +48,7 @@ def _parse_section(section: bytes) -> bytes | None:
 
 
 def _decode_body(body: bytes) -> bytes:
-    lines = [line.strip(_BLANKS) for line in body.split(b"\n")]
+    lines = body.translate(None, delete=_BLANKS).split(b"\n")
     if lines[0] or lines[-1]:
         raise ValueError("has lost its line breaks; BEGIN and END need lines of their own")
     try:

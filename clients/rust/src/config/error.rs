@@ -14,7 +14,7 @@ use crate::limits::{MAX_PENDING_MAX, SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN};
 #[non_exhaustive]
 pub enum ConfigError {
     /// Not `host:port`.
-    #[error("address {address:?} {reason}")]
+    #[error("expected host:port, but {address:?} {reason}")]
     Address {
         /// The address.
         address: String,
@@ -82,6 +82,14 @@ pub enum ConfigError {
         /// The line number, from 1.
         line: usize,
         /// The parser's message.
+        reason: String,
+    },
+    /// A setting in a `client.toml` whose value cannot be right.
+    #[error("{}: {reason}", .path.display())]
+    Setting {
+        /// The file.
+        path: PathBuf,
+        /// The setting, and a remedy.
         reason: String,
     },
     /// There is no cluster fingerprint, but several addresses.

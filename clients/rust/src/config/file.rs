@@ -3,7 +3,6 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use serde::de::{Deserialize as _, Deserializer, Error as _};
 use ticketing_input::file::read_text;
 use ticketing_input::toml;
 use ticketing_protocol::redact;
@@ -19,13 +18,10 @@ pub struct ConfigFile {
     /// The server's address, or any of the cluster's addresses.
     pub connect: Vec<String>,
     /// The cluster's fingerprint; `None` for a single server.
-    #[serde(default, deserialize_with = "not_empty")]
     pub identity: Option<String>,
     /// See [`Builder::tls_ca`].
-    #[serde(default, deserialize_with = "not_empty")]
     pub tls_ca: Option<PathBuf>,
     /// See [`Builder::token_file`].
-    #[serde(default, deserialize_with = "not_empty")]
     pub token_file: Option<PathBuf>,
     /// See [`Builder::resume`].
     pub resume: Option<bool>,
@@ -47,11 +43,34 @@ impl ConfigFile {
             line: error.line,
             reason: error.reason,
         })?;
+        file.check_texts().map_err(|reason| ConfigError::Setting {
+            path: path.to_owned(),
+            reason,
+        })?;
         let base = path.parent().unwrap_or(Path::new(""));
         for path in file.tls_ca.iter_mut().chain(&mut file.token_file) {
             *path = base.join(&path);
         }
         Ok(file)
+    }
+
+    fn check_texts(&self) -> Result<(), String> {
+        // An empty value is usually an unset variable of a template.
+        if self.identity.as_deref() == Some("") {
+            return Err("identity is empty; set it or remove it".to_owned());
+        }
+        for (key, path) in [("tls_ca", &self.tls_ca), ("token_file", &self.token_file)] {
+            match path.as_deref().and_then(Path::to_str) {
+                Some("") => return Err(format!("{key} is empty; set it or remove it")),
+                Some(text) if text.contains(|c: char| c.is_ascii_control()) => {
+                    return Err(format!(
+                        "{key} has a control character; put a path with backslashes in 'single quotes'"
+                    ));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
     }
 
     /// Returns a builder with these settings.
@@ -87,13 +106,5 @@ impl fmt::Debug for ConfigFile {
             .field("token_file", &shown(&self.token_file, "token_file"))
             .field("resume", &self.resume)
             .finish()
-    }
-}
-
-/// An empty value is usually an unset variable of a template.
-fn not_empty<'de, D: Deserializer<'de>, T: From<String>>(value: D) -> Result<Option<T>, D::Error> {
-    match String::deserialize(value)? {
-        text if text.is_empty() => Err(D::Error::custom("the value is empty; set it or remove it")),
-        text => Ok(Some(text.into())),
     }
 }

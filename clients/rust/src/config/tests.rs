@@ -80,6 +80,25 @@ fn validates_addresses() {
 }
 
 #[test]
+fn a_final_dot_is_dialed_but_not_verified() {
+    let builder = Builder::new(vec!["Node.Example.com.:1".into()], None);
+    let addresses = builder.normalized_addresses().unwrap();
+    assert_eq!(addresses, ["node.example.com.:1"]);
+    let settings = Settings {
+        token: Token(hex().as_bytes().into()),
+        fingerprint: single_fingerprint(),
+        tls: None,
+        max_pending: 1,
+        mode: Mode::Single,
+        server_name: None,
+        on_event: None,
+        fake: None,
+    };
+    let name = settings.check_address(&addresses[0]).unwrap();
+    assert_eq!(name.to_str(), "node.example.com");
+}
+
+#[test]
 fn validates_cluster_addresses_and_fingerprint() {
     let addresses = |count: usize| (0..count).map(|n| format!("127.0.0.1:{}", 5225 + n));
     for count in [0, SEEDS_MAX + 1] {

@@ -34,6 +34,8 @@ fn layout_of_a_ca_file_makes_no_difference() {
         ("BOM", format!("{BOM}{ca}")),
         ("second BOM", format!("{BOM}{other}{BOM}{ca}")),
         ("CRLF", ca.replace('\n', "\r\n")),
+        ("CR", ca.replace('\n', "\r")),
+        ("inner blanks", ca.replacen("MII", "M I\tI", 1)),
         ("no final newline", ca.trim_end().into()),
         ("glued, first", format!("{}{other}", ca.trim_end())),
         ("glued, second", format!("{}{ca}", other.trim_end())),

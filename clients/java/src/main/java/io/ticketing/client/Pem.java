@@ -8,7 +8,6 @@ import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.security.cert.X509Certificate;
 import java.util.ArrayList;
-import java.util.Arrays;
 import java.util.Base64;
 import java.util.List;
 import java.util.Optional;
@@ -20,7 +19,6 @@ final class Pem {
   private static final String END = "-----END ";
   private static final String DASHES = "-----";
   private static final String BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
-  private static final String BLANKS = " \t\r\f";
   private static final Set<String> OTHER_CERTIFICATE_LABELS =
       Set.of("TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7");
 
@@ -29,7 +27,7 @@ final class Pem {
   /** Returns all the certificates, or throws. */
   static List<X509Certificate> parseCertificates(byte[] content) {
     // Latin-1 preserves every byte.
-    String text = new String(content, ISO_8859_1);
+    String text = new String(content, ISO_8859_1).replace('\r', '\n');
     check(!text.contains(BEGIN_UTF_16), "the PEM file has UTF-16 text; save it as UTF-8");
     String[] sections = text.split(BEGIN, -1);
     check(!sections[0].contains(END), "PEM section 1 lacks its BEGIN line");
@@ -66,7 +64,7 @@ final class Pem {
   }
 
   private static byte[] decodeBody(String body, String name) {
-    var lines = Arrays.stream(body.split("\n", -1)).map(line -> Text.trim(line, BLANKS)).toList();
+    var lines = List.of(body.replaceAll("[ \\t\\f]", "").split("\n", -1));
     check(
         lines.get(0).isEmpty() && lines.get(lines.size() - 1).isEmpty(),
         "%s has lost its line breaks; BEGIN and END need lines of their own",
