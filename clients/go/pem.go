@@ -5,25 +5,31 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 )
 
 const (
-	pemBegin      = "-----BEGIN "
-	pemEnd        = "-----END "
-	pemDashes     = "-----"
-	pemBeginUTF16 = "B\x00E\x00G\x00I\x00N\x00"
+	pemBegin  = "-----BEGIN "
+	pemEnd    = "-----END "
+	pemDashes = "-----"
+)
+
+var (
+	pemComment = regexp.MustCompile(`(?m)^[ \t\f]*#.*`)
+	// pemRemains matches an END line or a certificate's Base64, which belong inside a section.
+	pemRemains = regexp.MustCompile(pemEnd + `|MII[A-Za-z0-9+/]{57}`)
 )
 
 // parseCertificates returns all the certificates of a PEM file, or an error. It does not use
 // encoding/pem, which skips a damaged section in silence.
 func parseCertificates(content []byte) (certificates []*x509.Certificate, err error) {
 	text := strings.ReplaceAll(string(content), "\r", "\n")
-	if strings.Contains(text, pemBeginUTF16) {
-		return nil, errors.New("the PEM file has UTF-16 text; save it as UTF-8")
+	if strings.Contains(text, "\x00") {
+		return nil, errors.New("the file has DER or UTF-16 data; it must be PEM in UTF-8 (`openssl x509 -inform der` converts DER)")
 	}
-	sections := strings.Split(text, pemBegin)
-	if strings.Contains(sections[0], pemEnd) {
+	sections := strings.Split(pemComment.ReplaceAllString(text, ""), pemBegin)
+	if pemRemains.MatchString(sections[0]) {
 		return nil, errors.New("PEM section 1 lacks its BEGIN line")
 	}
 	for i, section := range sections[1:] {
@@ -36,7 +42,7 @@ func parseCertificates(content []byte) (certificates []*x509.Certificate, err er
 		}
 	}
 	if len(certificates) == 0 {
-		return nil, errors.New("the file has no PEM certificate; convert DER with `openssl x509 -inform der`")
+		return nil, errors.New("the file has no PEM certificate")
 	}
 	return certificates, nil
 }
@@ -48,9 +54,9 @@ func parseSection(section string) (*x509.Certificate, error) {
 	switch {
 	case !hasEnd || strings.Contains(label, "\n") || strings.Contains(body, pemEnd):
 		return nil, errors.New("lacks its BEGIN or END line")
-	case strings.Contains(after, pemEnd):
+	case pemRemains.MatchString(after):
 		return nil, errors.New("is followed by a section that lacks its BEGIN line")
-	case label == "TRUSTED CERTIFICATE", label == "X509 CERTIFICATE", label == "PKCS7":
+	case isOtherCertificateLabel(label):
 		return nil, errors.New("is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`")
 	case label != "CERTIFICATE":
 		return nil, nil
@@ -65,6 +71,12 @@ func parseSection(section string) (*x509.Certificate, error) {
 		return nil, errors.New("is not an X.509 certificate")
 	}
 	return certificate, nil
+}
+
+func isOtherCertificateLabel(label string) bool {
+	upper := strings.ToUpper(label)
+	namesCertificate := strings.Contains(upper, "CERT") && !strings.Contains(upper, "REQUEST")
+	return label != "CERTIFICATE" && (namesCertificate || upper == "PKCS7")
 }
 
 func decodeBody(body string) ([]byte, error) {

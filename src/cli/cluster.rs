@@ -96,7 +96,7 @@ pub(super) struct Fingerprint {
 }
 
 fn voters(text: &str) -> Result<usize, &'static str> {
-    let voters = text.parse().ok().filter(|it| matches!(it, 3 | 5));
+    let voters = text.trim().parse().ok().filter(|it| matches!(it, 3 | 5));
     voters.ok_or("must be 3 or 5")
 }
 

@@ -153,7 +153,7 @@ fn node_config(path: &Path) -> Result<&Path, Failure> {
 
 /// Parses a slot. Only the cluster knows whether it has three or five.
 fn slot(text: &str) -> Result<u8, &'static str> {
-    let slot = text.parse().ok().filter(|&it| it <= SLOT_MAX);
+    let slot = text.trim().parse().ok().filter(|&it| it <= SLOT_MAX);
     slot.ok_or("must be 0 to 2, or 0 to 4 in a cluster of five")
 }
 

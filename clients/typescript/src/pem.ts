@@ -5,24 +5,27 @@ import { check } from "./options.js";
 const BEGIN = "-----BEGIN ";
 const END = "-----END ";
 const DASHES = "-----";
-const BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
 const BLANKS = /[ \t\f]/g;
-const OTHER_CERTIFICATE_LABELS = ["TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7"];
+const COMMENTS = /^[ \t\f]*#.*/gm;
+/** An END line or a certificate's Base64, which belong inside a section. */
+const REMAINS = /-----END |MII[A-Za-z0-9+/]{57}/;
+const CERTIFICATE_LABEL = /^(?:PKCS7$|(?!.*REQUEST).*CERT)/i;
 
 /** Returns all the certificates of a PEM file. Node's own reader stops at a damaged one in silence. */
 export function parseCertificates(content: Buffer): X509Certificate[] {
   // Latin-1 preserves every byte.
   const text = content.toString("latin1").replaceAll("\r", "\n");
-  check(!text.includes(BEGIN_UTF_16), "the PEM file has UTF-16 text; save it as UTF-8");
-  const [preamble = "", ...sections] = text.split(BEGIN);
-  check(!preamble.includes(END), "PEM section 1 lacks its BEGIN line");
+  check(
+    !content.includes(0),
+    "the file has DER or UTF-16 data; it must be PEM in UTF-8 " +
+      "(`openssl x509 -inform der` converts DER)",
+  );
+  const [preamble = "", ...sections] = text.replace(COMMENTS, "").split(BEGIN);
+  check(!REMAINS.test(preamble), "PEM section 1 lacks its BEGIN line");
   const certificates = sections.flatMap(
     (section, index) => parseSection(section, `PEM section ${index + 1}`) ?? [],
   );
-  check(
-    certificates.length > 0,
-    "the file has no PEM certificate; convert DER with `openssl x509 -inform der`",
-  );
+  check(certificates.length > 0, "the file has no PEM certificate");
   return certificates;
 }
 
@@ -34,9 +37,12 @@ function parseSection(section: string, name: string): X509Certificate | undefine
     end?.startsWith(label + DASHES) && !label.includes("\n"),
     `${name} lacks its BEGIN or END line`,
   );
-  check(surplusEnd === undefined, `${name} is followed by a section that lacks its BEGIN line`);
   check(
-    !OTHER_CERTIFICATE_LABELS.includes(label),
+    surplusEnd === undefined && !REMAINS.test(end ?? ""),
+    `${name} is followed by a section that lacks its BEGIN line`,
+  );
+  check(
+    label === "CERTIFICATE" || !CERTIFICATE_LABEL.test(label),
     `${name} is not a plain CERTIFICATE; ` +
       "convert it with `openssl x509` or `openssl pkcs7 -print_certs`",
   );

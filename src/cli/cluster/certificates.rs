@@ -134,7 +134,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
             ));
         }
         let hosts = match given[..] {
-            [] => certified_hosts(&dir).unwrap_or(vec![node.peer.host]),
+            [] => certified_hosts(&dir)?.unwrap_or(vec![node.peer.host]),
             _ => given,
         };
         authority.renew(Subject::Node, &dir, &hosts, args.days)?;
@@ -149,7 +149,7 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
             .file_name()
             .to_string_lossy()
             .starts_with(GATEWAY_PREFIX)
-            && let Some(hosts) = certified_hosts(&entry.path())
+            && let Some(hosts) = certified_hosts(&entry.path())?
         {
             authority.renew(Subject::Gateway, &entry.path(), &hosts, args.days)?;
         }
@@ -336,11 +336,19 @@ fn params(common_name: &str, hosts: Vec<String>, days: u64) -> Result<Certificat
     Ok(params)
 }
 
-/// Returns `None` if the node has no readable list of hosts.
-fn certified_hosts(dir: &Path) -> Option<Vec<Host>> {
-    let text = ticketing_input::file::read_text(&dir.join(HOSTS_FILE)).ok()?;
-    let hosts = values::split(&text).ok()?.into_iter();
-    hosts.map(|host| host.parse().ok()).collect()
+/// Returns `None` if the directory has no list of hosts.
+fn certified_hosts(dir: &Path) -> Result<Option<Vec<Host>>, Failure> {
+    let path = dir.join(HOSTS_FILE);
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = files::read_text("list of hosts", &path).map_err(Failure::failed)?;
+    let hosts = values::split(&text)
+        .map_err(String::from)
+        .and_then(|hosts| hosts.into_iter().map(Host::dialable).collect());
+    hosts
+        .map(Some)
+        .map_err(|error| Failure::at(&path, format!("{error}; correct the file, or pass --hosts")))
 }
 
 fn join(hosts: &[Host]) -> String {

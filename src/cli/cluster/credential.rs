@@ -14,7 +14,7 @@ use ticketing_node::limits::{
 };
 use ticketing_protocol::redact;
 use ticketing_security::files;
-use toml_edit::{DocumentMut, value};
+use toml_edit::{DocumentMut, Item, RawString, value};
 
 use super::certificates::CA_FILE;
 use super::node_dir::{CONFIG_FILE, lock, parent, read, read_document, read_table, write_file};
@@ -194,7 +194,7 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
         let own = entry.token_files().filter(|it| !others.contains(it));
         tokens.extend(own.map(|it| parent(&path).join(it)));
         let mut document = read_document(&path)?;
-        document.remove(name);
+        remove_table(&mut document, name);
         changes.push(Change {
             path,
             bytes: document.to_string().into(),
@@ -230,6 +230,9 @@ fn remove(Remove { name, nodes }: &Remove) -> Result<(), Failure> {
 fn prefix(text: &str) -> Result<String, &'static str> {
     match text {
         "" => Err("an empty prefix would allow every key; give one such as shop/"),
+        _ if text.starts_with(['"', '\'', '\u{feff}']) => {
+            Err("the prefix starts with a quote or a byte order mark; write it like shop/")
+        }
         _ if text.contains(',') => Err(
             "a comma does not separate prefixes; repeat the flag, as in --prefix shop/ --prefix sale",
         ),
@@ -436,6 +439,32 @@ fn append(document: &mut DocumentMut, name: &str, entry: &CredentialEntry) -> Re
     document.set_trailing("");
     document[name] = table.into();
     Ok(())
+}
+
+/// Removes a credential's table and the comment right above it. Earlier comments belong to the file, or to the previous
+/// credential.
+fn remove_table(document: &mut DocumentMut, name: &str) {
+    let prefix_of = |table: &toml_edit::Table| {
+        let prefix = table.decor().prefix().and_then(RawString::as_str);
+        prefix.unwrap_or_default().replace('\r', "")
+    };
+    let Some(Item::Table(removed)) = document.remove(name) else {
+        return;
+    };
+    let prefix = prefix_of(&removed);
+    let Some((kept, _)) = prefix.rsplit_once("\n\n") else {
+        return;
+    };
+    let mut tables = document
+        .iter_mut()
+        .filter_map(|(_, item)| item.as_table_mut());
+    if let Some(next) = tables.find(|table| table.position() > removed.position()) {
+        let prefix = format!("{kept}\n{}", prefix_of(next));
+        return next.decor_mut().set_prefix(prefix);
+    }
+    drop(tables);
+    let trailing = document.trailing().as_str().unwrap_or_default();
+    document.set_trailing(format!("{kept}\n{trailing}"));
 }
 
 /// Adds `credentials_file` to a node config.

@@ -32,6 +32,7 @@ use goal::{Goal, Operation, Supplied};
 use inventory::Inventory;
 pub use layout::STARTED_CONFIG;
 use ssh::local::{self, Local};
+use ticketing_console::args::values::{SECONDS, whole};
 
 /// An error is a message for the operator, with the cause and a remedy.
 type Result<T = (), E = String> = std::result::Result<T, E>;
@@ -67,11 +68,11 @@ pub struct Args {
     #[arg(long)]
     change_addresses: bool,
     /// How many seconds a node or a gateway may take to become healthy.
-    #[arg(long, env = "HEALTHY_S", hide_env_values = true, default_value_t = 120)]
-    healthy_s: u32,
+    #[arg(long, env = "HEALTHY_S", hide_env_values = true, default_value_t = 120, value_parser = whole(0..=u32::MAX, SECONDS))]
+    healthy_s: u64,
     /// How many seconds to wait for a working majority, or for the last step of an interrupted run.
-    #[arg(long, env = "MAJORITY_S", hide_env_values = true, default_value_t = 30)]
-    majority_s: u32,
+    #[arg(long, env = "MAJORITY_S", hide_env_values = true, default_value_t = 30, value_parser = whole(0..=u32::MAX, SECONDS))]
+    majority_s: u64,
 }
 
 /// Prints the steps as it takes them.
@@ -96,8 +97,8 @@ pub fn run(args: &Args) -> Result {
         node_unit: local::read_text(&files.join("ticketing.service"))?,
         gateway_unit: local::read_text(&files.join("ticketing-gateway.service"))?,
         shared_files: local::pack_shared_files(files)?,
-        healthy_timeout: Duration::from_secs(args.healthy_s.into()),
-        majority_timeout: Duration::from_secs(args.majority_s.into()),
+        healthy_timeout: Duration::from_secs(args.healthy_s),
+        majority_timeout: Duration::from_secs(args.majority_s),
         run_id: format!("{operator} at {now} ({nonce})").replace(char::is_control, "?"),
         restore: args.restore,
         may_change_addresses: args.change_addresses,

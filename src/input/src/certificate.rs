@@ -9,12 +9,14 @@ use x509_cert::der::oid::db::rfc5280::ID_KP_SERVER_AUTH;
 use x509_cert::der::{self, Decode as _, Encode as _};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, SubjectAltName};
 
-use crate::pem::{self, PemError};
+use crate::pem::{self, Flaw, PemError};
 
 /// A certificate whose signature has not been verified. Its names and its key are in DER.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     pub der: CertificateDer<'static>,
+    /// The number of its section in the file.
+    pub(crate) section: usize,
     pub subject: Vec<u8>,
     pub issuer: Vec<u8>,
     pub public_key: Vec<u8>,
@@ -33,8 +35,10 @@ impl Certificate {
     /// # Errors
     /// Any of them is damaged.
     pub fn all_in(bytes: &[u8]) -> Result<Vec<Self>, PemError> {
-        let all = pem::certificates(bytes)?.into_iter().map(Self::parse);
-        Result::from_iter(all).map_err(|_: der::Error| PemError::NotX509)
+        let parse = |(section, der)| {
+            Self::parse(section, der).map_err(|_| Flaw::NotX509.in_section(section))
+        };
+        pem::certificates(bytes)?.into_iter().map(parse).collect()
     }
 
     #[must_use]
@@ -48,7 +52,7 @@ impl Certificate {
         self.subject == self.issuer
     }
 
-    fn parse(der: CertificateDer<'static>) -> der::Result<Self> {
+    fn parse(section: usize, der: CertificateDer<'static>) -> der::Result<Self> {
         // Some CAs' serial numbers are longer than RFC 5280 allows.
         let certificate = CertificateInner::<Raw>::from_der(&der)?;
         let fields = certificate.tbs_certificate();
@@ -65,6 +69,7 @@ impl Certificate {
             has_hosts: extensions.any(|extension| extension.extn_id == SubjectAltName::OID),
             may_serve: usages.is_none_or(|(_, usages)| usages.0.contains(&ID_KP_SERVER_AUTH)),
             der,
+            section,
         })
     }
 }

@@ -9,47 +9,75 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
-/// In either byte order, as the `>>` of Windows PowerShell appends it.
-const BEGIN_IN_UTF_16: &[u8] = b"B\0E\0G\0I\0N\0";
 const DASHES: &[u8] = b"-----";
+/// The Base64 of every certificate starts like this, and has at least one line of [`BASE64_RUN`] bytes.
+const BASE64_START: &[u8] = b"MII";
+const BASE64_RUN: usize = 60;
 
 /// The cause and a remedy, without any byte of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    #[error("a PEM section lacks its BEGIN or its END line; copy the whole file again")]
-    Incomplete,
-    #[error("the PEM file has UTF-16 text; save it as UTF-8")]
-    Utf16,
-    #[error("a BEGIN line is malformed; the file must be PEM, with its line breaks intact")]
-    MalformedBegin,
-    #[error("a PEM section is damaged; copy the file again, with its line breaks intact")]
-    Damaged,
-    #[error("it contains no certificate; it must be PEM (`openssl x509 -inform der` converts DER)")]
-    NoCertificate,
     #[error(
-        "a PEM section wraps certificates in another format; convert it with `openssl x509` or `openssl pkcs7 \
-         -print_certs`"
+        "it has DER or UTF-16 data; it must be PEM in UTF-8 (`openssl x509 -inform der` converts DER)"
     )]
-    WrappedCertificate,
-    #[error("a PEM certificate is not valid X.509; replace it")]
-    NotX509,
-    #[error("it contains no private key; it must be PEM (`openssl pkey -inform der` converts DER)")]
+    Binary,
+    #[error("PEM section {section} {flaw}")]
+    Section {
+        /// From 1.
+        section: usize,
+        flaw: Flaw,
+    },
+    #[error("it contains no certificate; it must be PEM")]
+    NoCertificate,
+    #[error("it contains no private key; it must be PEM")]
     NoKey,
     #[error("the key has a passphrase; remove that with `openssl pkey -in OLD -out NEW`")]
     EncryptedKey,
 }
 
+/// What is wrong with one section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Flaw {
+    #[error("lacks an intact BEGIN or END line; copy the whole file again")]
+    Incomplete,
+    #[error("has a malformed BEGIN line; the file must be PEM, with its line breaks intact")]
+    MalformedBegin,
+    #[error("is damaged; copy the file again, with its line breaks intact")]
+    Damaged,
+    #[error(
+        "is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`"
+    )]
+    OtherFormat,
+    #[error("is not valid X.509, or has a date before 1970; replace it")]
+    NotX509,
+}
+
+impl Flaw {
+    pub(crate) fn in_section(self, section: usize) -> PemError {
+        PemError::Section {
+            section,
+            flaw: self,
+        }
+    }
+}
+
 /// One section of a file.
 struct Section {
+    /// From 1.
+    number: usize,
     label: Vec<u8>,
     /// From the BEGIN line to the END line, without blanks around the lines.
     text: Vec<u8>,
 }
 
-/// The file's certificates, in order. There is at least one.
-pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
-    let sections = certificate_sections(bytes)?;
-    sections.iter().map(Section::decode).collect()
+/// The file's certificates, in order, after the numbers of their sections. There is at least one.
+pub(crate) fn certificates(
+    bytes: &[u8],
+) -> Result<Vec<(usize, CertificateDer<'static>)>, PemError> {
+    let sections = certificate_sections(bytes)?.into_iter();
+    sections
+        .map(|section| Ok((section.number, section.decode()?)))
+        .collect()
 }
 
 /// The file's certificates as clean PEM, which other programs can read and append to.
@@ -90,12 +118,11 @@ pub fn has_private_key(bytes: &[u8]) -> bool {
 fn certificate_sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
     let mut found = Vec::new();
     for section in sections(bytes)? {
-        match &section.label[..] {
-            b"CERTIFICATE" => found.push(section),
-            b"TRUSTED CERTIFICATE" | b"X509 CERTIFICATE" | b"PKCS7" => {
-                return Err(PemError::WrappedCertificate);
-            }
-            _ => {}
+        let label = String::from_utf8_lossy(&section.label).to_ascii_uppercase();
+        if section.label == b"CERTIFICATE" {
+            found.push(section);
+        } else if label == "PKCS7" || (label.contains("CERT") && !label.contains("REQUEST")) {
+            return Err(Flaw::OtherFormat.in_section(section.number));
         }
     }
     match found.is_empty() {
@@ -105,47 +132,63 @@ fn certificate_sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
 }
 
 fn sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
-    if memmem::find(bytes, BEGIN_IN_UTF_16).is_some() {
-        return Err(PemError::Utf16);
+    if bytes.contains(&0) {
+        return Err(PemError::Binary);
     }
-    let starts = Vec::from_iter(memmem::find_iter(bytes, BEGIN));
-    if starts.len() != memmem::find_iter(bytes, END).count() {
-        return Err(PemError::Incomplete);
+    let lines = bytes.split(|byte| matches!(byte, b'\n' | b'\r'));
+    let lines = lines.map(<[u8]>::trim_ascii);
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(b"#"));
+    let text = Vec::from_iter(lines).join(&b'\n');
+    let mut sections = Vec::new();
+    let mut rest = &text[..];
+    loop {
+        let number = sections.len() + 1;
+        let (between, from_begin) = rest.split_at(memmem::find(rest, BEGIN).unwrap_or(rest.len()));
+        if has_lost_section(between) {
+            return Err(Flaw::Incomplete.in_section(number));
+        }
+        if from_begin.is_empty() {
+            return Ok(sections);
+        }
+        let section = Section::parse(number, from_begin).map_err(|flaw| flaw.in_section(number))?;
+        rest = &from_begin[section.text.len() - 1..];
+        sections.push(section);
     }
-    let ends = starts.iter().skip(1).copied().chain([bytes.len()]);
-    let ranges = starts.iter().zip(ends);
-    ranges
-        .map(|(&start, end)| Section::parse(&bytes[start..end]))
-        .collect()
+}
+
+/// Whether the text between two sections has the remains of another.
+fn has_lost_section(text: &[u8]) -> bool {
+    let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/".contains(byte);
+    let mut runs = memmem::find_iter(text, BASE64_START)
+        .filter_map(|start| text.get(start..start + BASE64_RUN));
+    memmem::find(text, END).is_some() || runs.any(|run| run.iter().all(is_base64))
 }
 
 impl Section {
-    /// `bytes` reach from a BEGIN marker to the next one.
-    fn parse(bytes: &[u8]) -> Result<Self, PemError> {
-        let lines = bytes.split(|byte| matches!(byte, b'\n' | b'\r'));
-        let mut lines = lines.map(<[u8]>::trim_ascii);
-        let begin = lines.next().unwrap_or_default();
+    /// Parses the start of `text`, which has a BEGIN marker.
+    fn parse(number: usize, text: &[u8]) -> Result<Self, Flaw> {
+        let begin = text.split(|&byte| byte == b'\n').next().unwrap_or_default();
         let label = begin
             .strip_prefix(BEGIN)
             .and_then(|rest| rest.strip_suffix(DASHES))
             .filter(|label| memmem::find(label, DASHES).is_none())
-            .ok_or(PemError::MalformedBegin)?;
-        let end = [END, label, DASHES].concat();
-        let mut text = [begin, b"\n"].concat();
-        for line in lines.filter(|line| !line.is_empty()) {
-            let is_last = line.starts_with(&end);
-            text.extend_from_slice(if is_last { &end } else { line });
-            text.push(b'\n');
-            if is_last {
-                let label = label.to_vec();
-                return Ok(Self { label, text });
-            }
+            .ok_or(Flaw::MalformedBegin)?;
+        let end = [b"\n", END, label, DASHES].concat();
+        // The next marker must be this section's END.
+        let body_bytes = memmem::find(&text[begin.len()..], DASHES).ok_or(Flaw::Incomplete)?;
+        let end_start = begin.len() + body_bytes - 1;
+        if !text[end_start..].starts_with(&end) {
+            return Err(Flaw::Incomplete);
         }
-        Err(PemError::Incomplete)
+        Ok(Self {
+            number,
+            label: label.to_vec(),
+            text: [&text[..end_start], &end, b"\n"].concat(),
+        })
     }
 
     fn decode<T: PemObject>(&self) -> Result<T, PemError> {
-        T::from_pem_slice(&self.text).map_err(|_| PemError::Damaged)
+        T::from_pem_slice(&self.text).map_err(|_| Flaw::Damaged.in_section(self.number))
     }
 }
 
@@ -170,38 +213,50 @@ mod tests {
                 "Bag Attributes\n{}# comment\n{key}{second}",
                 first.trim_end()
             ),
+            format!("# {}\n{all}", first.replace('\n', "\n# ")),
             all.replace('\n', "\r\n"),
             all.replace('\n', "\r"),
             all.replace('\n', " \t\n\n    "),
         ] {
             let saved = [b"# Z\xfcrich\n", saved.as_bytes()].concat();
-            assert_eq!(certificates(&saved), certificates(clean.as_bytes()));
+            assert_eq!(certificates(&saved).unwrap().len(), 2);
             assert_eq!(tidy_certificates(&saved).unwrap(), clean.as_bytes());
             assert_eq!(private_key(&saved), private_key(key.as_bytes()));
         }
-        assert_eq!(certificates(clean.as_bytes()).unwrap().len(), 2);
         assert!(private_key(key.as_bytes()).is_ok());
     }
 
     #[test]
     fn a_damaged_certificate_is_never_skipped() {
         let (good, key) = certificate_and_key();
-        for (damaged, error) in [
-            (good[1..].to_owned(), PemError::Incomplete),
-            (good[..good.len() - 3].to_owned(), PemError::Incomplete),
-            (good[..200].to_owned(), PemError::Incomplete),
-            (good.replace('\n', " "), PemError::MalformedBegin),
-            (good.replace('\n', "\\n"), PemError::MalformedBegin),
-            (good.replacen("MII", "M*I", 1), PemError::Damaged),
-            (
-                good.replace("CERTIFICATE", "TRUSTED CERTIFICATE"),
-                PemError::WrappedCertificate,
-            ),
+        for (damaged, flaw) in [
+            (good[1..].to_owned(), Flaw::Incomplete),
+            (good[..good.len() - 3].to_owned(), Flaw::Incomplete),
+            (good[..200].to_owned(), Flaw::Incomplete),
+            (good.replace("-----", "——"), Flaw::Incomplete),
+            (good.replace(' ', "\u{a0}"), Flaw::Incomplete),
+            (good.replace('\n', " "), Flaw::MalformedBegin),
+            (good.replace('\n', "\\n"), Flaw::MalformedBegin),
+            (good.replacen("MII", "M*I", 1), Flaw::Damaged),
+            (good.replace("CERT", "TRUSTED CERT"), Flaw::OtherFormat),
+            (good.replace("CERTIFICATE", "CERTIFICAT"), Flaw::OtherFormat),
         ] {
-            for file in [format!("{good}{damaged}"), format!("{damaged}\n{good}")] {
-                assert_eq!(certificates(file.as_bytes()), Err(error), "{file}");
+            for (file, section) in [
+                (format!("{damaged}\n{good}"), 1),
+                (format!("{good}{damaged}"), 2),
+            ] {
+                assert_eq!(
+                    certificates(file.as_bytes()),
+                    Err(flaw.in_section(section)),
+                    "{file}"
+                );
             }
         }
+        let der = &certificates(good.as_bytes()).unwrap()[0].1;
+        assert_eq!(
+            certificates(&[good.as_bytes(), der].concat()),
+            Err(PemError::Binary)
+        );
         assert_eq!(certificates(key.as_bytes()), Err(PemError::NoCertificate));
     }
 
@@ -210,8 +265,8 @@ mod tests {
         let (certificate, key) = certificate_and_key();
         let traditional = key.replace("PRIVATE", "EC PRIVATE");
         for (file, error) in [
-            (key.replace('\n', " "), PemError::MalformedBegin),
-            (key.replace('\n', "\\n"), PemError::MalformedBegin),
+            (key.replace('\n', " "), Flaw::MalformedBegin.in_section(1)),
+            (key.replace('\n', "\\n"), Flaw::MalformedBegin.in_section(1)),
             (
                 key.replace("PRIVATE", "ENCRYPTED PRIVATE"),
                 PemError::EncryptedKey,

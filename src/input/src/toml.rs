@@ -23,10 +23,29 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, SyntaxError> {
     }
     toml::from_str(text).map_err(|error| {
         let line = line_at(text.as_bytes(), error.span().map_or(0, |span| span.start));
-        let hint = hint(text.lines().nth(line - 1).unwrap_or_default());
-        let reason = reword(error.message()) + hint;
+        let source = text.lines().nth(line - 1).unwrap_or_default();
+        let reason = match unit_of_unparsable_number(source) {
+            Some(unit) => {
+                format!("the value must be a whole number of {unit}, without separators or a unit")
+            }
+            None => reword(error.message()) + hint(source),
+        };
         SyntaxError { line, reason }
     })
+}
+
+/// For a line like `timeout_ms = 700ms`, the parser would advise quotes.
+fn unit_of_unparsable_number(line: &str) -> Option<&'static str> {
+    let (key, value) = line.split_once('=')?;
+    let is_numeric = value.trim_start().starts_with(|c: char| c.is_ascii_digit());
+    if !is_numeric || line.parse::<toml::Table>().is_ok() {
+        return None;
+    }
+    match key.trim_end().rsplit('_').next()? {
+        "ms" => Some("milliseconds"),
+        "bytes" => Some("bytes"),
+        _ => None,
+    }
 }
 
 /// Names the characters that a copy from a web page or a document brings, and that look right.

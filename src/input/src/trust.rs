@@ -19,7 +19,7 @@ use rustls::{
 
 use crate::certificate::Certificate;
 use crate::file;
-use crate::pem::PemError;
+use crate::pem::{Flaw, PemError};
 
 /// Why a CA file is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,7 @@ pub fn client_config(path: &Path) -> Result<ClientConfig, TrustError> {
     let mut store = RootCertStore::empty();
     for certificate in &certificates {
         let added = store.add(certificate.der.clone());
-        added.map_err(|_| PemError::NotX509)?;
+        added.map_err(|_| Flaw::NotX509.in_section(certificate.section))?;
     }
     // Choose `ring` explicitly, since the application may also link another rustls crypto provider.
     let provider = rustls::crypto::ring::default_provider();

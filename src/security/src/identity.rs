@@ -52,7 +52,7 @@ impl Identity {
         let leaf = self.chain.leaf();
         let problem = if !leaf.has_hosts {
             "it names no host, because clients ignore the common name; issue one with `openssl req -addext \
-             subjectAltName=DNS:HOST`"
+             subjectAltName=DNS:HOST` (and `-copy_extensions copy` for `openssl x509 -req`)"
         } else if !leaf.may_serve {
             "its extendedKeyUsage lacks serverAuth; issue one for a server"
         } else {
@@ -73,7 +73,7 @@ impl IdentityFiles {
         let Some(public_key) = loaded.ok().and_then(|key| Some(key.public_key()?.to_vec())) else {
             return Err(format!(
                 "key file {}: the key is damaged, or of an unsupported kind such as P-521; use ECDSA with P-256 or \
-                 P-384, Ed25519, or RSA with 2048 to 4096 bits",
+                 P-384, Ed25519, or RSA with 2048, 3072 or 4096 bits, as `openssl genpkey` writes them by default",
                 self.key.display()
             ));
         };

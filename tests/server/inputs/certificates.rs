@@ -247,5 +247,17 @@ fn renewal_reads_resaved_files_and_writes_clean_ones() -> Result {
             .arg(cluster.root()),
     )?;
     assert_eq!(read("slot-0/ca.pem"), clean);
+    let certificate = read("slot-0/node.pem");
+    save(
+        &cluster.root(),
+        "slot-0/certified-hosts",
+        "a.test;127.0.0.1",
+    );
+    let mut renew = ticketing();
+    renew
+        .args(["cluster", "renew-certs", "--dir"])
+        .arg(cluster.root());
+    assert_refused(&mut renew, &["certified-hosts", "--hosts"]);
+    assert_eq!(read("slot-0/node.pem"), certificate);
     Ok(())
 }

@@ -66,11 +66,14 @@ fn removing_a_credential_keeps_the_comments_of_the_others() -> Result {
         "node.toml",
         format!("{NODE_CONFIG}credentials_file = 'c.toml'"),
     );
-    let kept = "# About b\n[b]\ntoken_file = 'b'\nprefixes = ['b/'] # why\n";
+    let kept = "# Ours\n\n# About b\n[b]\ntoken_file = 'b'\nprefixes = ['b/'] # why\n";
     let file = save(
         dir.path(),
         "c.toml",
-        format!("{BOM}[a]\ntoken_file = 'a'\nprefixes = ['a/']\n{kept}"),
+        format!(
+            "{BOM}# Ours\n\n# About a\n[a]\ntoken_file = 'a'\nprefixes = ['a/']\n\n{}",
+            &kept["# Ours\n\n".len()..]
+        ),
     );
     stdout_of(ticketing().args(["credential", "remove", "a", "--config", &config]))?;
     assert_eq!(fs::read_to_string(file).unwrap(), kept);
@@ -87,6 +90,10 @@ fn a_mistaken_setting_gets_the_spelling_or_the_place_that_works() {
         ("[raft]\nelection_timeout_ms = '1.5s'", "write 1500"),
         (
             "[raft]\nelection_timeout_ms = 1.000",
+            "whole number of milliseconds",
+        ),
+        (
+            "[raft]\ndisk_timeout_ms = 700ms",
             "whole number of milliseconds",
         ),
         ("[limits]\nconnections = '500'", "write 500"),

@@ -89,6 +89,9 @@ fn an_ambiguous_value_is_refused_with_a_spelling_that_works() {
         ("room set a --session=1.800s", "1800s"),
         ("room invite a http://127.0.0.1:1/ --valid-for=10M", "10m"),
         ("room invite a http://127.0.0.1:1/ --count=1,000", "1000"),
+        ("room set a --rate=10,500/s", "600000/min"),
+        ("room set a --session=1.500m", "86400s"),
+        ("room set a --exempt-network=10.0.0.0\t255.0.0.0", "netmask"),
         ("credential add a --prefix=shop/,sale", "repeat the flag"),
         ("cluster init --nodes=3 --hosts=a,,b,c", "an item is empty"),
     ] {

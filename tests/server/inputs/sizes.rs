@@ -73,7 +73,7 @@ fn a_huge_file_in_place_of_any_input_is_refused() -> Result {
             ADD,
             "cluster.json slot-0/ticketing.toml slot-0/credentials.toml client/ca.pem",
         ),
-        (RENEW, "ca.pem ca.key"),
+        (RENEW, "ca.pem ca.key slot-0/certified-hosts"),
         (
             GATEWAY,
             "page bearer slot-1/node.pem slot-1/node.key client/ca.pem",

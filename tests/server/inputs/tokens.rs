@@ -83,6 +83,7 @@ fn a_token_that_cannot_work_is_refused_with_the_cause() {
     );
     for (token, cause) in [
         (utf_16, "UTF-16"),
+        (format!("pässwort-{TOKEN}").into(), "ASCII"),
         (format!("{TOKEN}\n{TOKEN}\n").into(), "one line"),
     ] {
         save(dir.path(), "t", token);

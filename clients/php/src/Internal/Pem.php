@@ -13,25 +13,28 @@ final class Pem
     private const BEGIN = '-----BEGIN ';
     private const END = '-----END ';
     private const DASHES = '-----';
-    private const BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
-    private const OTHER_CERTIFICATE_LABELS = ['TRUSTED CERTIFICATE', 'X509 CERTIFICATE', 'PKCS7'];
+    private const COMMENT = '~^[ \t\f]*+#.*+~m';
+    /** An END line or a certificate's Base64, which belong inside a section. */
+    private const REMAINS = '~-----END |MII[A-Za-z0-9+/]{57}~';
+    private const OTHER_CERTIFICATE_LABEL = '~\A(?!CERTIFICATE\z)(?i:PKCS7\z|(?!.*REQUEST).*CERT)~';
 
     /** Returns all the certificates in the layout that every TLS library reads. libcurl parses their X.509. */
     public static function certificates(#[SensitiveParameter] string $content): string
     {
-        if (str_contains($content, self::BEGIN_UTF_16)) {
-            throw self::invalid('the PEM file has UTF-16 text; save it as UTF-8');
+        if (str_contains($content, "\0")) {
+            throw self::invalid(
+                'the file has DER or UTF-16 data; it must be PEM in UTF-8 (`openssl x509 -inform der` converts DER)'
+            );
         }
-        $sections = explode(self::BEGIN, strtr($content, "\r", "\n"));
-        if (str_contains($sections[0], self::END)) {
+        $sections = explode(self::BEGIN, preg_replace(self::COMMENT, '', strtr($content, "\r", "\n")));
+        if (preg_match(self::REMAINS, $sections[0])) {
             throw self::invalid('PEM section 1 lacks its BEGIN line');
         }
         $certificates = '';
         for ($number = 1; $number < count($sections); $number++) {
             $certificates .= self::section($sections[$number], "PEM section $number");
         }
-        return $certificates
-            ?: throw self::invalid('the file has no PEM certificate; convert DER with `openssl x509 -inform der`');
+        return $certificates ?: throw self::invalid('the file has no PEM certificate');
     }
 
     /** Takes the text from one BEGIN to the next. The result is empty for a key or the like. */
@@ -42,10 +45,10 @@ final class Pem
         if (!str_starts_with($end, $label . self::DASHES) || str_contains($label, "\n")) {
             throw self::invalid("$name lacks its BEGIN or END line");
         }
-        if ($surplusEnd !== null) {
+        if ($surplusEnd !== null || preg_match(self::REMAINS, $end)) {
             throw self::invalid("$name is followed by a section that lacks its BEGIN line");
         }
-        if (in_array($label, self::OTHER_CERTIFICATE_LABELS, true)) {
+        if (preg_match(self::OTHER_CERTIFICATE_LABEL, $label)) {
             throw self::invalid(
                 "$name is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`"
             );

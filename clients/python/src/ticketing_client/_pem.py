@@ -1,21 +1,27 @@
 """PEM files."""
 
 import base64
+import re
 
 _BEGIN = b"-----BEGIN "
 _END = b"-----END "
 _DASHES = b"-----"
-_BEGIN_UTF_16 = b"B\0E\0G\0I\0N\0"
 _BLANKS = b" \t\f"
-_OTHER_CERTIFICATE_LABELS = (b"TRUSTED CERTIFICATE", b"X509 CERTIFICATE", b"PKCS7")
+_COMMENT = re.compile(rb"(?m)^[ \t\f]*#.*")
+# An END line or a certificate's Base64, which belong inside a section.
+_REMAINS = re.compile(_END + rb"|MII[A-Za-z0-9+/]{57}")
+_OTHER_CERTIFICATE_LABEL = re.compile(rb"(?!CERTIFICATE\Z)(?i:PKCS7\Z|(?!.*REQUEST).*CERT)")
 
 
 def parse_certificates(content: bytes) -> dict[int, bytes]:
     """Return the DER of every certificate by its section's number, or raise `ValueError`."""
-    if _BEGIN_UTF_16 in content:
-        raise ValueError("the PEM file has UTF-16 text; save it as UTF-8")
-    preamble, *sections = content.replace(b"\r", b"\n").split(_BEGIN)
-    if _END in preamble:
+    if 0 in content:
+        raise ValueError(
+            "the file has DER or UTF-16 data; it must be PEM in UTF-8 "
+            "(`openssl x509 -inform der` converts DER)"
+        )
+    preamble, *sections = _COMMENT.sub(b"", content.replace(b"\r", b"\n")).split(_BEGIN)
+    if _REMAINS.search(preamble):
         raise ValueError("PEM section 1 lacks its BEGIN line")
     certificates = {}
     for number, section in enumerate(sections, 1):
@@ -25,9 +31,7 @@ def parse_certificates(content: bytes) -> dict[int, bytes]:
         except ValueError as error:
             raise ValueError(f"PEM section {number} {error}") from None
     if not certificates:
-        raise ValueError(
-            "the file has no PEM certificate; convert DER with `openssl x509 -inform der`"
-        )
+        raise ValueError("the file has no PEM certificate")
     return certificates
 
 
@@ -37,9 +41,9 @@ def _parse_section(section: bytes) -> bytes | None:
     body, end, after = rest.partition(_END)
     if not end or b"\n" in label or not after.startswith(label + _DASHES):
         raise ValueError("lacks its BEGIN or END line")
-    if _END in after[len(label + _DASHES) :]:
+    if _REMAINS.search(after, len(label + _DASHES)):
         raise ValueError("is followed by a section that lacks its BEGIN line")
-    if label in _OTHER_CERTIFICATE_LABELS:
+    if _OTHER_CERTIFICATE_LABEL.match(label):
         raise ValueError(
             "is not a plain CERTIFICATE; "
             "convert it with `openssl x509` or `openssl pkcs7 -print_certs`"

@@ -367,6 +367,14 @@ pub fn parse_cidr(text: &str) -> Result<IpNet, String> {
     };
     let network =
         network.ok_or("write an address, or a network like 192.0.2.0/24 or 2001:db8::/48")?;
+    if let IpAddr::V4(address) = network.addr()
+        && !text.contains('/')
+        && matches!(address.octets()[0], 0 | 255)
+    {
+        return Err(
+            "that is a netmask, not an address; write a network like 192.0.2.0/24".to_owned(),
+        );
+    }
     check_network(&network).map(|()| network)
 }
 

@@ -9,7 +9,7 @@ use super::Login;
 use crate::{Result, bail};
 
 /// The most `#` in the quoted values of a line. Finding the comment splits the line once for each.
-const QUOTED_HASHES_MAX: usize = 64;
+const QUOTED_HASHES_MAX: usize = 16;
 /// Stands in for a backslash, which `shlex` would take for an escape and drop.
 const BACKSLASH: char = '\0';
 
@@ -32,12 +32,28 @@ pub(super) fn split(line: &str) -> Result<(Vec<String>, usize)> {
     let is_in_word = |rest: &str| entry.ends_with(is_visible) && rest.starts_with(is_visible);
     if comment.strip_prefix('#').is_some_and(is_in_word) {
         bail!("a word has a #; put a space before a comment, or the value in \"quotes\"");
-    } else if entry.contains(TYPOGRAPHIC_QUOTES) {
+    } else if words.iter().any(|word| starts_with_typographic_quote(word)) {
         bail!("it has typographic quotes; use \"straight ones\"");
+    } else if loses_apostrophe(entry, &words) {
+        bail!("apostrophes would be taken for quotes; put the value in \"double quotes\"");
     } else if entry.contains(BACKSLASH) {
         bail!("it has a zero byte; save the file as UTF-8");
     }
     Ok((words, entry.trim_end().len()))
+}
+
+fn starts_with_typographic_quote(word: &str) -> bool {
+    let mut name_and_value = word.splitn(2, '=');
+    name_and_value.any(|part| part.starts_with(TYPOGRAPHIC_QUOTES))
+}
+
+/// Whether two apostrophes, as in `o'neil/d'arcy`, have become a pair of quotes.
+fn loses_apostrophe(entry: &str, words: &[String]) -> bool {
+    let follows_letter = |offset: usize| entry[..offset].ends_with(char::is_alphanumeric);
+    let precedes_letter = |offset: usize| entry[offset + 1..].starts_with(char::is_alphanumeric);
+    let offsets = entry.match_indices('\'').map(|(offset, _)| offset);
+    let apostrophes = offsets.filter(|&offset| follows_letter(offset) && precedes_letter(offset));
+    apostrophes.count() > words.concat().matches('\'').count()
 }
 
 fn unquote(text: &str) -> Option<Vec<String>> {

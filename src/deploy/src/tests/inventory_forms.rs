@@ -36,6 +36,7 @@ fn ordinary_spellings_mean_the_same() {
         ("node a data=/srv//x/", "node a data=/srv/x"),
         ("Node\u{a0}\"a\" user='b'\r", "node a user=b"),
         ("node a # Bob's \"host", "node a"),
+        ("node a\nstate Bob’s", "node a\nstate 'Bob’s'"),
         ("node a# rack 1", "node a"),
         ("node a\n\u{feff}TLS Off", "node a\ntls off"),
         ("node a\nstate \"/srv/state\"", "node a\nstate /srv/state"),
@@ -64,6 +65,7 @@ fn ordinary_spellings_mean_the_same() {
 fn an_ambiguous_entry_is_refused_with_a_spelling_that_works() {
     for (text, advice) in [
         ("node a # b\rtls off", "LF or CRLF"),
+        ("node a\nstate o'neil/d'arcy", "double quotes"),
         ("node a:2222", "port=22"),
         ("node admin@a user=root", "user= is given twice"),
         ("node a user = admin", "user=VALUE"),

@@ -293,17 +293,18 @@ fn check_markup(page: &str) -> Result<(), String> {
 
 /// How many copies of the script a browser would run. In a comment or a `<title>`, for example, it is only text.
 fn running_polling_scripts(page: &str) -> usize {
+    let is_inert = |name: &[u8]| name == b"template" || name == b"noframes";
     let mut emitter = DefaultEmitter::default();
     emitter.naively_switch_states(true);
-    let (mut copies, mut templates, mut is_in_script) = (0, 0_usize, false);
+    let (mut copies, mut inert_depth, mut is_in_script) = (0, 0_usize, false);
     for Ok(token) in Tokenizer::new_with_emitter(page, emitter) {
         let follows_script_tag = std::mem::take(&mut is_in_script);
         match token {
-            Token::StartTag(tag) if *tag.name == b"template" => templates += 1,
-            Token::EndTag(tag) if *tag.name == b"template" => {
-                templates = templates.saturating_sub(1)
+            Token::StartTag(tag) if is_inert(&tag.name) => inert_depth += 1,
+            Token::EndTag(tag) if is_inert(&tag.name) => {
+                inert_depth = inert_depth.saturating_sub(1)
             }
-            Token::StartTag(tag) if *tag.name == b"script" => is_in_script = templates == 0,
+            Token::StartTag(tag) if *tag.name == b"script" => is_in_script = inert_depth == 0,
             Token::String(text) if follows_script_tag && **text == SCRIPT.as_bytes() => copies += 1,
             _ => {}
         }
@@ -367,6 +368,7 @@ mod tests {
             ("<!--[if IE]>", "<![endif]-->"),
             ("<title>", "</title>"),
             ("<noscript>", "</noscript>"),
+            ("<noframes>", "</noframes>"),
             ("<template>", "</template>"),
             ("<script>", "</script>"),
             ("<meta content='", "'>"),

@@ -141,11 +141,11 @@ impl AdminAccess {
 /// Like [`token`], for one that callers send in an HTTP header.
 fn bearer_token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> AuthToken {
     let token = token(file, variable, problems);
-    let is_one_line = |text: &str| !text.contains(|c: char| c.is_control() && c != '\t');
-    if !str::from_utf8(token.bytes()).is_ok_and(is_one_line) {
+    let fits = |byte: &u8| matches!(byte, b' '..=b'~' | b'\t');
+    if !token.bytes().iter().all(fits) {
         let file = file.map(|path| format!("{} or ", path.display()));
         problems.push(format!(
-            "the token in {}{variable} cannot be sent in an HTTP header; use one line of text",
+            "the token in {}{variable} cannot be sent in an HTTP header; use one line of ASCII",
             file.unwrap_or_default()
         ));
     }

@@ -21,6 +21,9 @@ impl Source {
     /// The file is unreadable, too large, or not UTF-8.
     pub fn read(path: &Path) -> Result<Self, Problems> {
         let text = files::read_text("configuration file", path).map_err(Problems::one)?;
+        if let Ok(table) = text.parse() {
+            redact::watch_settings(&table, path.parent().unwrap_or(Path::new(".")));
+        }
         let path = path.to_owned();
         Ok(Self { path, text })
     }
@@ -33,9 +36,6 @@ impl Source {
     /// # Errors
     /// The first mistake. It quotes neither the offending line nor a value that might be a secret.
     pub fn parse<T: DeserializeOwned>(&self) -> Result<T, Problems> {
-        if let Ok(table) = self.text.parse() {
-            redact::watch_settings(&table, self.path.parent().unwrap_or(Path::new(".")));
-        }
         ticketing_input::toml::parse(&self.text)
             .map_err(|error| Problems::one(format!("{}, {error}", self.path.display())))
     }

@@ -146,7 +146,9 @@ impl LastStart {
 
     fn read(path: PathBuf) -> Result<Self, FatalError> {
         ticketing_console::redact::watch_path(&path, VARIABLE);
-        let record = match fs::read(&path).and_then(|it| Ok(serde_json::from_slice(&it)?)) {
+        let record = match ticketing_input::file::read(&path)
+            .and_then(|it| Ok(serde_json::from_slice(&it)?))
+        {
             Ok(record) => Some(record),
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {

@@ -49,6 +49,10 @@ fn layout_of_a_ca_file_makes_no_difference() {
             "comments",
             format!("Bag Attributes\n  a: b\n{other}-----\n{ca}end"),
         ),
+        (
+            "commented out",
+            format!("# {}\n{ca}", other.replace('\n', "\n # ")),
+        ),
         ("twice", ca.repeat(2)),
         ("keys", format!("{parameters}{key}{ca}{encrypted_key}")),
         ("request", format!("{request}{ca}")),
@@ -83,6 +87,10 @@ fn no_certificate_is_dropped_in_silence() {
         ),
         ("spaces", other.replace('\n', " ")),
         ("backslash-n", other.replace('\n', "\\n")),
+        ("only Base64", format!("{base64}\n")),
+        ("typographic dashes", other.replace("-----", "——")),
+        ("no-break spaces", other.replace(' ', "\u{a0}")),
+        ("typo", other.replace("CERTIFICATE", "CERTIFICAT")),
         ("empty", section("")),
         ("not Base64", section(&format!("{TOKEN}!!!!{base64}"))),
         (
@@ -129,13 +137,16 @@ fn no_certificate_is_dropped_in_silence() {
     }
 }
 
-/// Windows PowerShell's `>>` writes such a file.
+/// Windows PowerShell's `>>` writes UTF-16, and many CAs offer their certificates in DER.
 #[test]
-fn certificate_appended_in_utf_16_is_not_taken_for_a_comment() {
+fn certificate_appended_in_utf_16_or_der_is_not_taken_for_a_comment() {
     let certificate = Issued::leaf("node", &["127.0.0.1"], None);
     let files = certificate.served_with(&[]);
     let server = start_tls_server(&files);
-    let appended = utf16(&Issued::ca("other", &[], None).pem());
-    let config = with_ca(&server, [certificate.pem().into(), appended].concat());
-    Cases::new().refused("appended", &config, &["PEM"]);
+    let other = Issued::ca("other", &[], None);
+    let mut cases = Cases::new();
+    for (case, appended) in [("UTF-16", utf16(&other.pem())), ("DER", other.der().into())] {
+        let config = with_ca(&server, [certificate.pem().into(), appended].concat());
+        cases.refused(case, &config, &["PEM"]);
+    }
 }

@@ -15,6 +15,8 @@ pub(super) const GROUP_MARKS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '_', '\'',
 enum Reading {
     Decimals,
     Thousands,
+    /// Replaces the number with the smallest one that has such a separator.
+    OneThousand,
 }
 
 /// Parses a number in `range`.
@@ -33,8 +35,8 @@ where
 /// Calls `parse` with `text` in plain spelling: trimmed, with decimal points, and without thousands separators.
 ///
 /// # Errors
-/// That of `parse`, or `text` has a number like `1.500` that is also valid as `1500`. `1.000` is always refused,
-/// because people rarely write 1 like that.
+/// That of `parse`, or `text` has a number like `1,500` or `1.500`. The latter is 1.5 where no value reaches a
+/// thousand, unless it ends in `.000`: people rarely write a whole number like that.
 pub fn unambiguous<T>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, String> {
     let text = text.trim();
     let decimals = respell(text, Reading::Decimals)?;
@@ -42,16 +44,21 @@ pub fn unambiguous<T>(text: &str, parse: impl Fn(&str) -> Result<T, String>) -> 
     if decimals == thousands {
         return parse(&decimals);
     }
-    let valid = [&thousands, &decimals].into_iter();
-    let valid = Vec::from_iter(valid.filter(|spelling| parse(spelling).is_ok()).cloned());
-    let is_round = text.contains(".000") || text.contains(",000");
-    if valid.contains(&thousands) || (is_round && !valid.is_empty()) {
-        return Err(format!(
-            "the point or comma could be a thousands separator; write {}",
-            valid.join(" or ")
-        ));
-    }
-    parse(&decimals)
+    let refusal = match (parse(&thousands), parse(&decimals)) {
+        (Err(error), Err(_)) => return Err(error),
+        (Ok(_), Ok(_)) => format!("write {thousands} or {decimals}"),
+        (Ok(_), Err(_)) => format!("write {thousands}"),
+        (Err(error), Ok(value)) => {
+            let takes_thousands = parse(&respell(text, Reading::OneThousand)?).is_ok();
+            if !takes_thousands && !text.contains(',') && !text.contains(".000") {
+                return Ok(value);
+            }
+            format!("write {decimals}, because {thousands} is invalid: {error}")
+        }
+    };
+    Err(format!(
+        "the point or comma could be a thousands separator; {refusal}"
+    ))
 }
 
 /// Respells each number in `text`, and keeps the rest.
@@ -95,6 +102,7 @@ fn respell_number(number: &str, reading: Reading) -> Option<String> {
                 short => short.trim_end_matches('.').to_owned(),
             })
         }
+        (true, true) if reading == Reading::OneThousand => Some("1000".to_owned()),
         (true, _) => Some(groups.concat()),
     }
 }
@@ -135,7 +143,21 @@ mod tests {
             ("1.500", 2e6, "write 1500 or 1.5"),
             ("10,000", 2e6, "write 10000 or 10"),
             ("1.125", 2e6, "write 1125 or 1.1250"),
-            ("1.000", 5.0, "write 1"),
+            (
+                "1.000",
+                5.0,
+                "write 1, because 1000 is invalid: out of range",
+            ),
+            (
+                "1,500",
+                5.0,
+                "write 1.5, because 1500 is invalid: out of range",
+            ),
+            (
+                "10.500",
+                1e4,
+                "write 10.5, because 10500 is invalid: out of range",
+            ),
             ("1 5", 2e6, "like 1500 or 1.5"),
             ("1,500.5", 2e6, "like 1500 or 1.5"),
         ] {

@@ -93,7 +93,7 @@ mod tests {
                 Err(error) => {
                     let advice = error
                         .split_once("separator; write ")
-                        .map(|(_, advice)| advice);
+                        .and_then(|(_, advice)| advice.split(", because").next());
                     for spelling in advice.into_iter().flat_map(|advice| advice.split(" or ")) {
                         assert!(rate_per_min(spelling, &RANGE).is_ok(), "{text}: {error}");
                     }

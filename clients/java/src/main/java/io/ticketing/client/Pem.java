@@ -11,16 +11,20 @@ import java.util.ArrayList;
 import java.util.Base64;
 import java.util.List;
 import java.util.Optional;
-import java.util.Set;
+import java.util.regex.Pattern;
 
 /** Reads the certificates of a PEM file. */
 final class Pem {
   private static final String BEGIN = "-----BEGIN ";
   private static final String END = "-----END ";
   private static final String DASHES = "-----";
-  private static final String BEGIN_UTF_16 = "B\0E\0G\0I\0N\0";
-  private static final Set<String> OTHER_CERTIFICATE_LABELS =
-      Set.of("TRUSTED CERTIFICATE", "X509 CERTIFICATE", "PKCS7");
+  private static final Pattern COMMENT = Pattern.compile("(?md)^[ \\t\\f]*+#.*");
+
+  /** An END line or a certificate's Base64, which belong inside a section. */
+  private static final Pattern REMAINS = Pattern.compile(END + "|MII[A-Za-z0-9+/]{57}");
+
+  private static final Pattern OTHER_CERTIFICATE_LABEL =
+      Pattern.compile("(?!CERTIFICATE$)(?i:PKCS7|(?!.*REQUEST).*CERT.*)");
 
   private Pem() {}
 
@@ -28,16 +32,17 @@ final class Pem {
   static List<X509Certificate> parseCertificates(byte[] content) {
     // Latin-1 preserves every byte.
     String text = new String(content, ISO_8859_1).replace('\r', '\n');
-    check(!text.contains(BEGIN_UTF_16), "the PEM file has UTF-16 text; save it as UTF-8");
-    String[] sections = text.split(BEGIN, -1);
-    check(!sections[0].contains(END), "PEM section 1 lacks its BEGIN line");
+    check(
+        text.indexOf(0) < 0,
+        "the file has DER or UTF-16 data; it must be PEM in UTF-8"
+            + " (`openssl x509 -inform der` converts DER)");
+    String[] sections = COMMENT.matcher(text).replaceAll("").split(BEGIN, -1);
+    check(!REMAINS.matcher(sections[0]).find(), "PEM section 1 lacks its BEGIN line");
     var certificates = new ArrayList<X509Certificate>();
     for (int number = 1; number < sections.length; number++) {
       parseSection(sections[number], "PEM section " + number).ifPresent(certificates::add);
     }
-    check(
-        !certificates.isEmpty(),
-        "the file has no PEM certificate; convert DER with `openssl x509 -inform der`");
+    check(!certificates.isEmpty(), "the file has no PEM certificate");
     return certificates;
   }
 
@@ -53,9 +58,12 @@ final class Pem {
             && !label.contains("\n"),
         "%s lacks its BEGIN or END line",
         name);
-    check(parts.length == 2, "%s is followed by a section that lacks its BEGIN line", name);
     check(
-        !OTHER_CERTIFICATE_LABELS.contains(label),
+        parts.length == 2 && !REMAINS.matcher(parts[1]).find(),
+        "%s is followed by a section that lacks its BEGIN line",
+        name);
+    check(
+        !OTHER_CERTIFICATE_LABEL.matcher(label).matches(),
         "%s is not a plain CERTIFICATE; convert it with `openssl x509` or `openssl pkcs7 -print_certs`",
         name);
     return label.equals("CERTIFICATE")
