@@ -105,7 +105,7 @@ func resolve(configPath, path string) string {
 	if path == "" || filepath.IsAbs(path) {
 		return path
 	}
-	// filepath.Join would remove "dir/..", which differs if dir is a symbolic link.
+	// filepath.Join would drop the directory before "..", which may be a symbolic link.
 	dir, _ := filepath.Split(configPath)
 	return dir + path
 }

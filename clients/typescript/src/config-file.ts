@@ -28,7 +28,7 @@ export function readConfigFile(path: string): ConfigFile {
   const file = parseFile("config file", path, parseConfig);
   for (const key of PATH_KEYS) {
     const value = file[key];
-    // `resolve` would remove "dir/..", which differs if dir is a symbolic link.
+    // `resolve` would drop the directory before "..", which may be a symbolic link.
     if (value && !isAbsolute(value)) file[key] = dirname(path) + sep + value;
   }
   return file;

@@ -96,7 +96,7 @@ fn each_file_may_be_a_pipe() {
     }
 }
 
-/// Removing `link/..` from the path would lead to another directory.
+/// Removing a link and the two dots after it from the path would lead to another directory.
 #[test]
 fn relative_paths_follow_symbolic_links() {
     let server = Server::start(server_options().token(TOKEN));
