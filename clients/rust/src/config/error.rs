@@ -14,7 +14,7 @@ use crate::limits::{MAX_PENDING_MAX, SILENCE_TIMEOUT_MAX, SILENCE_TIMEOUT_MIN};
 #[non_exhaustive]
 pub enum ConfigError {
     /// Not `host:port`.
-    #[error("expected host:port, but {address:?} {reason}")]
+    #[error("expected host:port, but the address {address:?} {reason}")]
     Address {
         /// The address.
         address: String,
