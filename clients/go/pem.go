@@ -2,6 +2,8 @@ package ticketing
 
 import (
 	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/asn1"
 	"encoding/base64"
 	"errors"
 	"fmt"
@@ -16,7 +18,7 @@ const (
 )
 
 var (
-	pemComment = regexp.MustCompile(`(?m)^[ \t\f]*#.*`)
+	pemComment = regexp.MustCompile(`(?m)^\x{feff}?[ \t\f]*#.*`)
 	// pemRemains matches an END line or a certificate's Base64, which belong inside a section.
 	pemRemains = regexp.MustCompile(pemEnd + `|MII[A-Za-z0-9+/]{57}`)
 )
@@ -42,7 +44,7 @@ func parseCertificates(content []byte) (certificates []*x509.Certificate, err er
 		}
 	}
 	if len(certificates) == 0 {
-		return nil, errors.New("the file has no PEM certificate")
+		return nil, errors.New("the file has no PEM certificate that Go supports")
 	}
 	return certificates, nil
 }
@@ -66,11 +68,23 @@ func parseSection(section string) (*x509.Certificate, error) {
 		return nil, err
 	}
 	certificate, err := x509.ParseCertificate(der)
-	if err != nil {
+	// Go refuses some real roots, such as those with a negative serial number. They can vouch for no server.
+	if err != nil && !isSignedStructure(der) {
 		// The parser's message could quote the file.
 		return nil, errors.New("is not an X.509 certificate")
 	}
 	return certificate, nil
+}
+
+// isSignedStructure reports whether der has the outer form of a certificate (RFC 5280, section 4.1).
+func isSignedStructure(der []byte) bool {
+	var signed struct {
+		Fields    asn1.RawValue
+		Algorithm pkix.AlgorithmIdentifier
+		Signature asn1.BitString
+	}
+	rest, err := asn1.Unmarshal(der, &signed)
+	return err == nil && len(rest) == 0
 }
 
 func isOtherCertificateLabel(label string) bool {

@@ -6,7 +6,7 @@ const BEGIN = "-----BEGIN ";
 const END = "-----END ";
 const DASHES = "-----";
 const BLANKS = /[ \t\f]/g;
-const COMMENTS = /^[ \t\f]*#.*/gm;
+const COMMENTS = /^(?:\xef\xbb\xbf)?[ \t\f]*#.*/gm;
 /** An END line or a certificate's Base64, which belong inside a section. */
 const REMAINS = /-----END |MII[A-Za-z0-9+/]{57}/;
 const CERTIFICATE_LABEL = /^(?:PKCS7$|(?!.*REQUEST).*CERT)/i;

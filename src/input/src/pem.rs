@@ -9,6 +9,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const BEGIN: &[u8] = b"-----BEGIN ";
 const END: &[u8] = b"-----END ";
+const BOM: &[u8] = b"\xef\xbb\xbf";
 const DASHES: &[u8] = b"-----";
 /// The Base64 of every certificate starts like this, and has at least one line of [`BASE64_RUN`] bytes.
 const BASE64_START: &[u8] = b"MII";
@@ -136,7 +137,7 @@ fn sections(bytes: &[u8]) -> Result<Vec<Section>, PemError> {
         return Err(PemError::Binary);
     }
     let lines = bytes.split(|byte| matches!(byte, b'\n' | b'\r'));
-    let lines = lines.map(<[u8]>::trim_ascii);
+    let lines = lines.map(|line| line.strip_prefix(BOM).unwrap_or(line).trim_ascii());
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with(b"#"));
     let text = Vec::from_iter(lines).join(&b'\n');
     let mut sections = Vec::new();

@@ -1,7 +1,7 @@
 //! Verifies servers against a CA file, as the libraries in the other languages do.
 //!
-//! rustls's own verifier differs in two ways. It refuses a server's own certificate as the trust anchor, such as the
-//! output of `openssl req -x509`, and it trusts a CA that has expired.
+//! rustls's own verifier refuses a server's own certificate as the trust anchor, such as the output of
+//! `openssl req -x509`. It also lets any anchor sign others, even one that has expired or is no CA.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +14,8 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore,
+    SignatureScheme,
 };
 
 use crate::certificate::Certificate;
@@ -72,10 +73,12 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(leaf)?;
         let verify_against = |trusted: &[&(Certificate, TrustAnchor<'static>)]| {
-            if trusted.iter().any(|(own, _)| own.der == *leaf) {
+            let for_servers = || trusted.iter().filter(|(own, _)| own.may_serve);
+            if for_servers().any(|(own, _)| own.der == *leaf) {
                 return Ok(());
             }
-            let roots = RootCertStore::from_iter(trusted.iter().map(|(_, root)| root.clone()));
+            let signers = for_servers().filter(|(own, _)| own.may_sign);
+            let roots = RootCertStore::from_iter(signers.map(|(_, root)| root.clone()));
             let algorithms = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(
                 &parsed,
@@ -94,7 +97,7 @@ impl ServerCertVerifier for Verifier {
             return Err(match issuer {
                 Some((ca, _)) if time < ca.not_before => CertificateError::NotValidYet.into(),
                 Some(_) => CertificateError::Expired.into(),
-                None => error,
+                None => reword(error, leaf),
             });
         }
         verify_server_name(&parsed, name)?;
@@ -121,5 +124,38 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+/// Replaces the errors whose text is a dump of bytes, or names a symptom.
+fn reword(error: rustls::Error, leaf: &CertificateDer<'_>) -> rustls::Error {
+    use CertificateError::{
+        Other, UnsupportedSignatureAlgorithmContext,
+        UnsupportedSignatureAlgorithmForPublicKeyContext,
+    };
+    let is_ca = || Certificate::parse(0, leaf.clone().into_owned()).is_ok_and(|leaf| leaf.is_ca);
+    match error {
+        rustls::Error::InvalidCertificate(
+            UnsupportedSignatureAlgorithmContext { .. }
+            | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => Reason(
+            "a CA's key or signature is unsupported; use P-256, P-384 or RSA, and SHA-256 or SHA-384 without PSS",
+        )
+        .into(),
+        rustls::Error::InvalidCertificate(Other(_)) if is_ca() => {
+            Reason("the server's certificate is a CA's, and the CA file does not have it").into()
+        }
+        error => error,
+    }
+}
+
+/// rustls prints such an error with `Debug`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Reason(&'static str);
+
+impl From<Reason> for rustls::Error {
+    fn from(reason: Reason) -> Self {
+        CertificateError::Other(OtherError(Arc::new(reason))).into()
     }
 }

@@ -55,6 +55,8 @@ impl Identity {
              subjectAltName=DNS:HOST` (and `-copy_extensions copy` for `openssl x509 -req`)"
         } else if !leaf.may_serve {
             "its extendedKeyUsage lacks serverAuth; issue one for a server"
+        } else if leaf.is_ca && !leaf.is_root() {
+            "it is an intermediate CA's; issue one with `openssl req -addext basicConstraints=critical,CA:FALSE`"
         } else {
             return Ok(());
         };

@@ -41,6 +41,14 @@ impl Issued {
         Self::sign(self.params.clone(), key, issuer, valid_s)
     }
 
+    /// Certifies the same key again, after `edit` has changed the certificate's fields.
+    pub fn edited(&self, issuer: Option<&Self>, edit: impl FnOnce(&mut CertificateParams)) -> Self {
+        let mut params = self.params.clone();
+        edit(&mut params);
+        let key = KeyPair::from_pem(&self.key_pem()).expect("parse key");
+        Self::sign(params, key, issuer, Self::VALID)
+    }
+
     /// The files of a server that presents this certificate, followed by `chain`.
     pub fn served_with(&self, chain: &[&Self]) -> Certificate {
         let chain = String::from_iter(chain.iter().map(|issued| issued.pem()));

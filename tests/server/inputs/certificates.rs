@@ -146,6 +146,13 @@ fn a_self_signed_ca_is_trusted_as_itself_and_only_for_its_hosts() -> Result {
 }
 
 #[test]
+fn the_error_for_another_self_signed_ca_names_the_cause() {
+    let node = Node::start(&issue(ca("self"), None));
+    let error = node.lock(&issue(ca("other"), None).pem()).unwrap_err();
+    assert!(error.contains("the CA file does not have it"), "{error}");
+}
+
+#[test]
 fn an_expired_ca_vouches_for_nothing() {
     let root = issue(expired(ca("root")), None);
     let error = Node::start(&issue(leaf(), Some(&root)))
@@ -192,6 +199,7 @@ fn an_unusable_certificate_or_key_is_refused_with_the_cause() {
             "-addext subjectAltName",
         ),
         (&reissued(for_clients), &key, "serverAuth"),
+        (&reissued(ca("node")), &key, "CA:FALSE"),
         (&below_expired, &key, "expired at"),
     ] {
         save(dir.path(), "chain.pem", chain);

@@ -13,7 +13,7 @@ final class Pem
     private const BEGIN = '-----BEGIN ';
     private const END = '-----END ';
     private const DASHES = '-----';
-    private const COMMENT = '~^[ \t\f]*+#.*+~m';
+    private const COMMENT = '~^(?:\xef\xbb\xbf)?[ \t\f]*+#.*+~m';
     /** An END line or a certificate's Base64, which belong inside a section. */
     private const REMAINS = '~-----END |MII[A-Za-z0-9+/]{57}~';
     private const OTHER_CERTIFICATE_LABEL = '~\A(?!CERTIFICATE\z)(?i:PKCS7\z|(?!.*REQUEST).*CERT)~';

@@ -7,7 +7,7 @@ _BEGIN = b"-----BEGIN "
 _END = b"-----END "
 _DASHES = b"-----"
 _BLANKS = b" \t\f"
-_COMMENT = re.compile(rb"(?m)^[ \t\f]*#.*")
+_COMMENT = re.compile(rb"(?m)^(?:\xef\xbb\xbf)?[ \t\f]*#.*")
 # An END line or a certificate's Base64, which belong inside a section.
 _REMAINS = re.compile(_END + rb"|MII[A-Za-z0-9+/]{57}")
 _OTHER_CERTIFICATE_LABEL = re.compile(rb"(?!CERTIFICATE\Z)(?i:PKCS7\Z|(?!.*REQUEST).*CERT)")

@@ -51,7 +51,7 @@ fn layout_of_a_ca_file_makes_no_difference() {
         ),
         (
             "commented out",
-            format!("# {}\n{ca}", other.replace('\n', "\n # ")),
+            format!("{BOM}# {}\n{ca}", other.replace('\n', "\n # ")),
         ),
         ("twice", ca.repeat(2)),
         ("keys", format!("{parameters}{key}{ca}{encrypted_key}")),

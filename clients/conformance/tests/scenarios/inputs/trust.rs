@@ -1,5 +1,6 @@
 //! Which server certificates the certificates in `tls_ca` vouch for.
 
+use rcgen::{ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints};
 use ticketing_harness::{Issued, Server};
 
 use super::{Cases, start_tls_server, with_ca};
@@ -88,6 +89,48 @@ fn similar_certificates_are_no_anchors() {
         ("leaf with the same key", &same_key),
     ] {
         cases.refused(case, &trusting(&server, &[anchor]), &["TLS"]);
+    }
+}
+
+#[test]
+fn anchor_vouches_only_within_its_own_restrictions() {
+    let root = Issued::ca("root", &[], None);
+    let files = Issued::leaf("node", &["localhost"], Some(&root)).served_with(&[]);
+    let server = start_tls_server(&files);
+    let trusting = |anchor: &Issued| {
+        let address = format!("localhost:{}", server.address.port());
+        Config::single(address, "tls_ca = 'ca'").with_file("ca", &anchor.pem())
+    };
+    let only_for = |domain: &str| {
+        root.edited(None, |params| {
+            params.name_constraints = Some(NameConstraints {
+                permitted_subtrees: vec![GeneralSubtree::DnsName(domain.to_owned())],
+                excluded_subtrees: Vec::new(),
+            });
+        })
+    };
+    let mut cases = Cases::new();
+    cases.works("its domain", &trusting(&only_for("localhost")));
+    for (case, anchor) in [
+        ("another domain", only_for("example.com")),
+        (
+            "no CA",
+            root.edited(None, |params| params.is_ca = IsCa::ExplicitNoCa),
+        ),
+        (
+            "no keyCertSign",
+            root.edited(None, |params| {
+                params.key_usages = vec![KeyUsagePurpose::CrlSign]
+            }),
+        ),
+        (
+            "only clientAuth",
+            root.edited(None, |params| {
+                params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            }),
+        ),
+    ] {
+        cases.refused(case, &trusting(&anchor), &["TLS"]);
     }
 }
 

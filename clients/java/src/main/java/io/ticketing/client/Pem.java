@@ -18,7 +18,8 @@ final class Pem {
   private static final String BEGIN = "-----BEGIN ";
   private static final String END = "-----END ";
   private static final String DASHES = "-----";
-  private static final Pattern COMMENT = Pattern.compile("(?md)^[ \\t\\f]*+#.*");
+  private static final Pattern COMMENT =
+      Pattern.compile("(?md)^(?:\\xef\\xbb\\xbf)?[ \\t\\f]*+#.*");
 
   /** An END line or a certificate's Base64, which belong inside a section. */
   private static final Pattern REMAINS = Pattern.compile(END + "|MII[A-Za-z0-9+/]{57}");

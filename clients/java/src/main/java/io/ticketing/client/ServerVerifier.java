@@ -4,6 +4,7 @@ import java.io.IOException;
 import java.security.GeneralSecurityException;
 import java.security.KeyStore;
 import java.security.cert.CertificateException;
+import java.security.cert.X509CertSelector;
 import java.security.cert.X509Certificate;
 import java.util.Arrays;
 import java.util.List;
@@ -20,15 +21,21 @@ import javax.net.ssl.X509TrustManager;
 record ServerVerifier(List<X509Certificate> anchors, Address server) implements X509TrustManager {
   private static final int DNS_NAME = 2;
   private static final int IP_ADDRESS = 7;
+  private static final String NAME_CONSTRAINTS = "2.5.29.30";
+  private static final String SERVER_AUTH = "1.3.6.1.5.5.7.3.1";
 
   @Override
   public void checkServerTrusted(X509Certificate[] chain, String authType)
       throws CertificateException {
     X509Certificate leaf = chain[0];
     leaf.checkValidity();
-    var issuers = Arrays.stream(chain).skip(1).filter(ServerVerifier::isValidNow);
+    if (!allowsServers(leaf) || leaf.hasUnsupportedCriticalExtension()) {
+      throw new CertificateException("the certificate's extensions do not allow a TLS server");
+    }
+    var issuers =
+        Arrays.stream(chain).skip(1).filter(issuer -> isValidNow(issuer) && allowsServers(issuer));
     var validChain = Stream.concat(Stream.of(leaf), issuers).toArray(X509Certificate[]::new);
-    chainVerifier().checkServerTrusted(validChain, authType);
+    chainVerifier(leaf).checkServerTrusted(validChain, authType);
     var names = Objects.requireNonNullElse(leaf.getSubjectAlternativeNames(), List.<List<?>>of());
     if (names.stream().noneMatch(this::namesServer)) {
       throw new CertificateException(
@@ -47,15 +54,22 @@ record ServerVerifier(List<X509Certificate> anchors, Address server) implements 
     return anchors.stream().filter(ServerVerifier::isValidNow).toArray(X509Certificate[]::new);
   }
 
-  private X509TrustManager chainVerifier() throws CertificateException {
+  private X509TrustManager chainVerifier(X509Certificate leaf) throws CertificateException {
     X509Certificate[] valid = getAcceptedIssuers();
     if (valid.length == 0) {
       throw new CertificateException("every trusted certificate has expired or is not yet valid");
     }
+    var entitled =
+        Arrays.stream(valid)
+            .filter(anchor -> anchor.equals(leaf) || mayIssue(anchor, leaf))
+            .toList();
+    if (entitled.isEmpty()) {
+      throw new CertificateException("no trusted certificate may issue the server's");
+    }
     try {
       var store = KeyStore.getInstance(KeyStore.getDefaultType());
       store.load(null, null);
-      for (var anchor : valid) {
+      for (var anchor : entitled) {
         store.setCertificateEntry("ca-" + store.size(), anchor);
       }
       var factory = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
@@ -76,6 +90,38 @@ record ServerVerifier(List<X509Certificate> anchors, Address server) implements 
     String wildcard = server.tlsName().replaceFirst("^[^.]++(?=\\.[^.]++\\.)", "*");
     return entry.get(0).equals(DNS_NAME)
         && (value.equals(server.tlsName()) || value.equals(wildcard));
+  }
+
+  /** Java does not apply a trust anchor's own restrictions. */
+  private static boolean mayIssue(X509Certificate anchor, X509Certificate leaf) {
+    boolean isRoot = anchor.getSubjectX500Principal().equals(anchor.getIssuerX500Principal());
+    boolean isCa = anchor.getBasicConstraints() >= 0 || (anchor.getVersion() == 1 && isRoot);
+    return isCa && allowsServers(anchor) && meetsNameConstraints(leaf, anchor);
+  }
+
+  private static boolean meetsNameConstraints(X509Certificate leaf, X509Certificate anchor) {
+    byte[] octetString = anchor.getExtensionValue(NAME_CONSTRAINTS);
+    if (octetString == null) {
+      return true;
+    }
+    // The tag, then a length of one byte, or of as many more as that byte says.
+    int headerBytes = 2 + (octetString[1] < 0 ? octetString[1] & 0x7f : 0);
+    try {
+      var selector = new X509CertSelector();
+      selector.setNameConstraints(Arrays.copyOfRange(octetString, headerBytes, octetString.length));
+      return selector.match(leaf);
+    } catch (IOException e) {
+      return false;
+    }
+  }
+
+  private static boolean allowsServers(X509Certificate certificate) {
+    try {
+      List<String> usages = certificate.getExtendedKeyUsage();
+      return usages == null || usages.contains(SERVER_AUTH);
+    } catch (CertificateException e) {
+      return false;
+    }
   }
 
   private static boolean isValidNow(X509Certificate certificate) {
