@@ -6,7 +6,7 @@ use std::path::Path;
 
 pub(crate) const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// What word processors make of quotes.
+/// Word processors substitute these for straight quotes.
 pub const TYPOGRAPHIC_QUOTES: [char; 5] = ['“', '”', '„', '‘', '’'];
 
 /// The limit for configs, tokens, certificates and templates. A system's CA bundle has about 0.2 MiB.

@@ -36,7 +36,7 @@ pub enum PemError {
     EncryptedKey,
 }
 
-/// What is wrong with one section.
+/// The defect of one section. The message follows the section's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
     #[error("lacks an intact BEGIN or END line; copy the whole file again")]

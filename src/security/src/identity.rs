@@ -47,7 +47,7 @@ impl Identity {
         })
     }
 
-    /// Checks what every library requires of a node's certificate, whichever CA it trusts.
+    /// Checks every library's requirements for a node's certificate, whichever CA it trusts.
     pub(super) fn check_for_libraries(&self) -> Result<(), String> {
         let leaf = self.chain.leaf();
         let problem = if !leaf.has_hosts {

@@ -10,7 +10,7 @@ const DECIMAL_MARKS: [char; 2] = ['.', ','];
 /// The separators that never mark decimals.
 pub(super) const GROUP_MARKS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '_', '\'', '’'];
 
-/// What the mark in a number like `1.500` or `1,500` stands for.
+/// The meaning of the mark in a number like `1.500` or `1,500`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reading {
     Decimals,
