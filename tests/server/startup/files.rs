@@ -171,6 +171,7 @@ fn names_missing_or_unreadable_config_files() {
             &[label, &path_text, "correct the path"],
         );
         fs::create_dir(&file).expect("create directory");
+        set_mode(&file, 0o755);
         check(&mut public.command(), &[label, &path_text, "name a file"]);
         fs::remove_dir(&file).expect("removed");
         fs::write(&file, &pem).expect("write file");
