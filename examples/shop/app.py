@@ -57,9 +57,11 @@ def create_app(store: Store, locks: Client, payments: "Payments", on_sold_out) -
             on_sold_out()
         if order.state != "choosing":
             return order._asdict()
-        if not order.available:
+        hall = store.hall() if order.available else {}
+        # A rival may have reserved the last seat since the stock was read.
+        if not order.standing_available and not any(hall.values()):
             return {"state": "sold_out" if order.is_sold_out else "all_in_carts"}
-        return order._asdict() | {"hall": store.hall(), "tickets_max": TICKETS_MAX}
+        return order._asdict() | {"hall": hall, "tickets_max": TICKETS_MAX}
 
     @app.post("/cart")
     def reserve():

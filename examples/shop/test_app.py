@@ -5,7 +5,7 @@ import unittest
 from pathlib import Path
 from unittest.mock import DEFAULT, Mock
 
-from app import GATE, reserve_seats, reserve_standing
+from app import GATE, create_app, reserve_seats, reserve_standing
 
 from ticketing_client import HeldError, OverloadedError
 from ticketing_client.testing import Fake
@@ -44,6 +44,17 @@ class AppTest(unittest.TestCase):
         self.fake.fail_next(OverloadedError())
         self.assertRaises(OverloadedError, reserve_standing, self.store, self.fake.client(), {}, 1)
         self.store.hold_standing.assert_not_called()
+
+    def test_buyer_is_not_offered_an_empty_choice(self):
+        app = create_app(self.store, self.fake.client(), Mock(), Mock())
+        app.secret_key = "test"
+        order = Mock(state="choosing", available=1, standing_available=0, is_sold_out=False)
+        order._asdict.return_value = {"state": "choosing"}
+        self.store.order.return_value = order
+        # A rival can reserve the last seat between the reads of the stock and the hall.
+        for is_free, state in ((True, "choosing"), (False, "all_in_carts")):
+            self.store.hall.return_value = {"A-01": is_free}
+            self.assertEqual(app.test_client().post("/visit").json["state"], state)
 
     def test_guides_quote_the_shop(self):
         def unindented(text):
