@@ -5,6 +5,7 @@ mod verdicts;
 use std::cmp::Reverse;
 
 use ticketing_node::admin::NodeStatus;
+use ticketing_node::admin::health::{Kind, Severity};
 
 use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
@@ -47,7 +48,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     if args.verdicts {
         let single = || Failure::bad_usage("--verdicts needs a cluster; omit it for a single node");
         let cluster = report.status.cluster.as_ref().ok_or_else(single)?;
-        outln!("{}", verdicts::judge(&report.status, cluster).join("\n"));
+        outln!("{}", verdicts::lines(&report.status, cluster).join("\n"));
         return Ok(());
     }
     output.json(&report.status);
@@ -59,11 +60,13 @@ fn require_leader(statuses: &[NodeStatus]) -> Result<(), Failure> {
     if statuses.iter().any(NodeStatus::knows_leader) {
         return Ok(());
     }
-    let mut clusters = statuses.iter().filter_map(|status| status.cluster.as_ref());
-    let blocked = clusters.find_map(|cluster| cluster.blocked.as_deref());
+    let is_blocked = |status: &&NodeStatus| {
+        (status.health().iter()).any(|problem| problem.kind == Kind::Blocked)
+    };
+    let explainer = statuses.iter().find(is_blocked).unwrap_or(&statuses[0]);
     Err(Failure::failed(format!(
         "no leader is known, so no locks can be granted; {}",
-        blocked.unwrap_or("start or reconnect a majority of the nodes")
+        explainer.remedy_without_leader()
     )))
 }
 
@@ -94,12 +97,13 @@ fn show_each(output: &Output, endpoints: &[Endpoint]) -> Result<(), Failure> {
     }
 }
 
-/// One node's status, with its member list completed from its peers' statuses.
+/// One node's status, with its members and its problems completed from its peers' statuses.
 struct Report {
     status: NodeStatus,
     /// Only the leader has wait queues.
     waiting: u64,
-    warnings: Vec<String>,
+    /// Why peers did not report their statuses.
+    peer_errors: Vec<String>,
 }
 
 impl Report {
@@ -109,32 +113,22 @@ impl Report {
             .map(|it| (it.name(), endpoint.peer(it)))
             .unzip();
         let mut report = Self {
-            warnings: status.warnings().collect(),
+            peer_errors: Vec::new(),
             waiting: status.waiting,
             status,
         };
         for (name, peer) in names.iter().zip(statuses(&peers)) {
             match peer {
-                Ok(peer) => report.merge(name, &peer),
-                Err(failure) => report.warnings.push(format!("{name}: {failure}")),
+                Ok(peer) => report.merge(&peer),
+                Err(failure) => report.peer_errors.push(format!("{name}: {failure}")),
             }
         }
         report
     }
 
-    fn merge(&mut self, name: &str, peer: &NodeStatus) {
-        self.warnings
-            .extend(peer.warnings().map(|it| format!("{name}: {it}")));
+    fn merge(&mut self, peer: &NodeStatus) {
         self.waiting += peer.waiting;
-        let trusted = peer
-            .members
-            .iter()
-            .filter(|it| it.is_self || peer.is_leader());
-        for problem in trusted.flat_map(|member| peer.problems_of(member)) {
-            if !self.status.problems.contains(problem) {
-                self.status.problems.push(problem.clone());
-            }
-        }
+        self.merge_problems(peer);
         for member in &mut self.status.members {
             match peer.members.iter().find(|it| it.node_id == member.node_id) {
                 Some(own) if own.is_self => {
@@ -153,30 +147,55 @@ impl Report {
         }
     }
 
+    /// A partitioned node reports all others as unreachable, so only the leader is believed about other members.
+    fn merge_problems(&mut self, peer: &NodeStatus) {
+        let mut health = self.status.health();
+        let peer_health = peer.health();
+        for member in &peer.members {
+            if !member.is_self && !peer.is_leader() {
+                continue;
+            }
+            for fact in peer.problems_of(member) {
+                if !self.status.problems.contains(fact) {
+                    self.status.problems.push(fact.clone());
+                }
+            }
+            for problem in &peer_health {
+                let is_about_member = problem.subject.node_id == member.node_id;
+                if is_about_member && !problem.kind.is_momentary() && !health.contains(problem) {
+                    health.push(problem.clone());
+                }
+            }
+        }
+        self.status.health = Some(health);
+    }
+
     fn print(&self) {
         print_summary(&self.status, self.waiting);
         print_members(&self.status);
-        for problem in &self.status.problems {
-            outln!("{}", problem.message);
+        for problem in self.status.health() {
+            match problem.severity {
+                Severity::Warning => outln!("warning: {problem}"),
+                _ => outln!("{problem}"),
+            }
         }
-        for warning in &self.warnings {
-            outln!("warning: {warning}");
+        for error in &self.peer_errors {
+            outln!("warning: {error}");
         }
     }
 }
 
 fn print_summary(status: &NodeStatus, waiting: u64) {
+    // The line shows the phase anyway.
+    let is_degraded = (status.health().iter())
+        .any(|problem| problem.severity > Severity::Warning && problem.kind != Kind::NotServing);
     outln!(
         "ticketing {} · {} · {} · {}{} · {} shard{}",
         status.version,
         status.mode,
         status.durability,
         status.phase,
-        if status.problems.is_empty() {
-            ""
-        } else {
-            ", degraded"
-        },
+        if is_degraded { ", degraded" } else { "" },
         status.shards,
         if status.shards == 1 { "" } else { "s" }
     );

@@ -1,94 +1,66 @@
-//! `ticketing status --verdicts`: the health decisions behind a rolling restart.
+//! `ticketing status --verdicts`: a node's health as lines of text, for scripts that restart nodes.
 //!
-//! During an upgrade, `src/deploy` reads the verdicts of different releases. A verdict
-//! may be added, but those in `docs/reference/cli.md` must keep their meaning.
+//! A verdict may be added, but those in `docs/reference/cli.md` must keep their meaning.
 
-use std::collections::BTreeMap;
-
-use ticketing_core::metrics::cluster_view::Difference;
-use ticketing_core::metrics::health::Problem;
-use ticketing_node::admin::{ClusterStatus, MemberStatus, NodeStatus};
-
-/// A follower this close to the leader counts as caught up; under load the lag is rarely zero.
-const LAG_ENTRIES_MAX: u64 = 20_000;
+use ticketing_node::admin::health::{HealthProblem, Kind, Severity};
+use ticketing_node::admin::{ClusterStatus, NodeStatus};
 
 /// Returns lines of the form `VERDICT SLOT DETAIL`.
-pub(super) fn judge(status: &NodeStatus, cluster: &ClusterStatus) -> Vec<String> {
-    let mut lines = Vec::new();
-    let mut add = |verdict: &str, slot: Option<u8>, detail: &str| {
-        let line = format!("{verdict} {} {detail}", super::or_dash(slot));
-        lines.push(line.trim_end().replace('\n', " "));
+pub(super) fn lines(status: &NodeStatus, cluster: &ClusterStatus) -> Vec<String> {
+    let role = match (cluster.is_ready, cluster.leader_slot) {
+        (true, _) => "leader",
+        (false, Some(_)) => "follower",
+        (false, None) => "leaderless",
     };
-    let (own, name) = (Some(cluster.slot), format!("slot {}", cluster.slot));
-    match (cluster.is_ready, cluster.leader_slot) {
-        (true, _) => add("self", own, "leader"),
-        (false, Some(_)) => add("self", own, "follower"),
-        (false, None) => add("self", own, "leaderless"),
+    let mut lines = vec![line("self", Some(cluster.slot), role)];
+    if status.phase == "serving" {
+        lines.push(line("serving", Some(cluster.slot), ""));
     }
-    match &*status.phase {
-        "serving" => add("serving", own, ""),
-        phase => add("unhealthy", own, &format!("{name} is {phase}")),
-    }
-    if let Some(reason) = &cluster.blocked {
-        add("unhealthy", own, &format!("{name}: {reason}"));
-    }
-    let mut commits_by_slot = BTreeMap::new();
     for member in &status.members {
-        let (slot, mut commits) = (member.slot, true);
-        add("member", slot, &member.node_id);
+        lines.push(line("member", member.slot, &member.node_id));
         if !member.is_connected {
-            let error = member.last_error.as_deref();
-            add("disconnected", slot, error.unwrap_or_default());
-        }
-        if let Some(problem) = replication_problem(member).filter(|_| cluster.is_ready) {
-            add("unhealthy", slot, &format!("{} {problem}", member.name()));
-            commits = false;
-        }
-        for problem in status.problems_of(member) {
-            let mut verdict = "unhealthy";
-            match Problem::ALL.iter().find(|it| it.label() == problem.reason) {
-                // Every leader would have this problem, and no restart makes it worse.
-                Some(Problem::TokensAhead) => continue,
-                Some(Problem::StorageDamaged | Problem::DataDirMoved) => {
-                    add("unrestartable", slot, &problem.message);
-                }
-                // The node still replicates, and only the next binary can judge the config.
-                Some(Problem::ConfigInvalid | Problem::CertificateExpired) => {}
-                None if problem.reason == Difference::REASON => verdict = "differs",
-                // This includes the problems that only a newer release knows.
-                _ => commits = false,
-            }
-            add(verdict, slot, &problem.message);
-        }
-        if let Some(slot) = slot {
-            // A slot has two members while one replaces the other.
-            *commits_by_slot.entry(slot).or_insert(true) &= commits;
+            let error = member.last_error.as_deref().unwrap_or_default();
+            lines.push(line("disconnected", member.slot, error));
         }
     }
-    let committing = commits_by_slot.values().filter(|&&it| it).count();
-    for (&slot, &commits) in &commits_by_slot {
-        if cluster.is_ready && committing - usize::from(commits) > commits_by_slot.len() / 2 {
-            add("spare", Some(slot), "");
+    for problem in status.health() {
+        for verdict in verdicts_on(&problem) {
+            lines.push(line(verdict, problem.subject.slot, &detail(&problem)));
         }
+    }
+    for slot in status.spare_slots() {
+        lines.push(line("spare", Some(slot), ""));
     }
     lines
 }
 
-/// `member` must be from the leader's status.
-fn replication_problem(member: &MemberStatus) -> Option<String> {
-    match member.lag {
-        _ if member.is_self => None,
-        _ if !member.is_connected => Some("is not connected to the leader".to_owned()),
-        None => Some("has not reported its progress to the leader yet".to_owned()),
-        Some(lag) => (lag > LAG_ENTRIES_MAX).then(|| format!("is {lag} entries behind")),
+fn verdicts_on(problem: &HealthProblem) -> &'static [&'static str] {
+    match problem.severity {
+        Severity::Degraded if problem.kind == Kind::SettingsDiffer => &["differs"],
+        Severity::Warning | Severity::Degraded => &[],
+        Severity::Unrestartable => &["unrestartable", "unhealthy"],
+        Severity::Unhealthy | Severity::Unavailable => &["unhealthy"],
     }
+}
+
+/// A script waits for a momentary problem to pass, and needs no remedy for it.
+fn detail(problem: &HealthProblem) -> String {
+    match problem.kind.is_momentary() {
+        true => format!("{} {}", problem.subject.name, problem.summary),
+        false => problem.to_string(),
+    }
+}
+
+fn line(verdict: &str, slot: Option<u8>, detail: &str) -> String {
+    let line = format!("{verdict} {} {detail}", super::or_dash(slot));
+    line.trim_end().replace('\n', " ")
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
-    use super::*;
+    use super::NodeStatus;
 
     fn member(slot: Option<u8>, id: &str) -> Value {
         json!({"slot": slot, "node_id": id, "role": "", "is_self": id == "1", "is_connected": true, "lag": 0})
@@ -109,7 +81,7 @@ mod tests {
 
     fn lines(status: &Value) -> Vec<String> {
         let status: NodeStatus = serde_json::from_value(status.clone()).unwrap();
-        judge(&status, status.cluster.as_ref().unwrap())
+        super::lines(&status, status.cluster.as_ref().unwrap())
     }
 
     /// The slots that have this verdict, as in `02`.
@@ -129,8 +101,8 @@ mod tests {
     #[test]
     fn a_follower_must_be_connected_and_caught_up() {
         for (field, value, expected) in [
-            ("lag", json!(LAG_ENTRIES_MAX), ["", "", "012"]),
-            ("lag", json!(LAG_ENTRIES_MAX + 1), ["2", "", "2"]),
+            ("lag", json!(20_000), ["", "", "012"]),
+            ("lag", json!(20_001), ["2", "", "2"]),
             ("lag", Value::Null, ["2", "", "2"]),
             ("is_connected", json!(false), ["2", "2", "2"]),
         ] {
@@ -188,10 +160,11 @@ mod tests {
         status["phase"] = json!("starting");
         status["cluster"]["is_ready"] = json!(false);
         status["cluster"]["leader_slot"] = Value::Null;
-        status["cluster"]["blocked"] = json!("two\nlines");
+        status["cluster"]["blocked"] = json!("two\nlines; wait");
         assert_eq!(
             lines(&status).join(", "),
-            "self 1 leaderless, unhealthy 1 slot 1 is starting, unhealthy 1 slot 1: two lines"
+            "self 1 leaderless, unhealthy 1 slot 1 is starting, unhealthy 1 slot 1 cannot take part in an \
+             election: two lines; wait"
         );
     }
 }

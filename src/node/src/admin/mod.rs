@@ -8,6 +8,7 @@ mod audit;
 mod commands;
 mod credential_metrics;
 mod dashboard;
+pub mod health;
 mod history;
 mod listener;
 mod metrics;

@@ -14,6 +14,7 @@ use ticketing_core::metrics::health::{Health, Problem};
 use ticketing_raftlog::{CommandFormat, Durability, NodeId};
 use ticketing_security::certificate::Expiry;
 
+use super::health::{self, HealthProblem};
 use crate::config::Placement;
 use crate::runtime;
 
@@ -93,9 +94,12 @@ pub struct NodeStatus {
     /// `None` in single mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
-    /// The problems of all members, as far as the reporting node knows them.
+    /// The facts that the members have reported to each other. [`Self::health`] judges them.
     #[serde(default)]
     pub problems: Vec<ProblemStatus>,
+    /// Release 0.1.0 does not report it, so read it with [`Self::health`].
+    #[serde(default)]
+    pub health: Option<Vec<HealthProblem>>,
     /// The cluster's members; in single mode only this node.
     pub members: Vec<MemberStatus>,
 }
@@ -119,20 +123,6 @@ pub struct SecretsStatus {
     pub certificates: Vec<Expiry>,
     /// Why the last reload failed, if it did.
     pub reload_error: Option<String>,
-}
-
-impl SecretsStatus {
-    /// Messages for the operator.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let failed = self
-            .reload_error
-            .iter()
-            .map(|error| format!("config reload failed: {error}"));
-        self.certificates
-            .iter()
-            .filter_map(Expiry::warning)
-            .chain(failed)
-    }
 }
 
 /// The cluster as seen by the reporting node.
@@ -212,15 +202,6 @@ impl NodeStatus {
         self.cluster
             .as_ref()
             .is_none_or(|cluster| cluster.leader_slot.is_some())
-    }
-
-    /// Messages for the operator about the reporting node.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let blocked = self.cluster.as_ref().and_then(|it| it.blocked.clone());
-        blocked
-            .into_iter()
-            .chain(self.secrets.warnings())
-            .chain(self.placement.warnings.clone())
     }
 
     /// The other members to which the reporting node is connected.
@@ -377,15 +358,16 @@ impl NodeView {
 
     /// The status for an operator. Unlike [`Self::status`], it reads every thread's affinity from the kernel.
     pub(super) fn report(&self) -> NodeStatus {
-        NodeStatus {
-            placement: self.placement.current(),
-            ..self.status()
-        }
+        self.status_with(self.placement.current())
     }
 
     /// Reports the CPU placement that was chosen at startup, which may have changed since.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
+        self.status_with(self.placement.clone())
+    }
+
+    fn status_with(&self, placement: Placement) -> NodeStatus {
         let applied_index = self.consensus.applied_index(&self.shards);
         let own = MemberStatus {
             slot: None,
@@ -439,7 +421,7 @@ impl NodeView {
                 })
                 .collect(),
         };
-        NodeStatus {
+        let mut status = NodeStatus {
             version: ticketing_console::version::get().to_owned(),
             mode: if self.cluster.is_some() {
                 "cluster"
@@ -456,7 +438,7 @@ impl NodeView {
             phase: self.phase(state.as_ref()).to_owned(),
             grant_wait_ms: self.grant_wait_ms(),
             shards: self.shards.len(),
-            placement: self.placement.clone(),
+            placement,
             connections: self.sum(|shard| &shard.connections),
             locks_held: self.sum(|shard| &shard.locks_held),
             waiting: self.sum(|shard| &shard.waiting),
@@ -473,8 +455,11 @@ impl NodeView {
                 blocked: state.blocked.clone(),
             }),
             problems: self.problems(state.as_ref()),
+            health: None,
             members,
-        }
+        };
+        status.health = Some(health::judge(&status));
+        status
     }
 }
 
