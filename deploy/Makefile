@@ -14,8 +14,8 @@ inventory = $(call required,INVENTORY)
 deployer = exec '$(own_binary)' deploy --files '$(deploy_dir)' $(if $(DRY_RUN),--dry-run)
 
 # An ignored DRYRUN=1 or SLOT=1 would change more than the operator intends, so these targets refuse other variables.
-takes.rolling-restart := INVENTORY DRY_RUN HEALTHY_S MAJORITY_S
-takes.rollback := $(takes.rolling-restart) BINARY
+takes.rolling-restart := INVENTORY DRY_RUN HEALTHY_S MAJORITY_S BINARY
+takes.rollback := $(takes.rolling-restart)
 takes.replace-node := $(takes.rollback) SLOT HOST CHANGE_ADDRESSES
 takes.upgrade := $(takes.rollback) COMMIT
 takes.deploy := $(takes.upgrade) RESTORE CHANGE_ADDRESSES
@@ -30,7 +30,7 @@ $(foreach goal,$(MAKECMDGOALS),$(if $(takes.$(goal)),$(if $(filter-out 1,$(DRY_R
 consent := $(if $(filter CHANGE_ADDRESSES,$(on_command_line)),$(if $(filter-out 1,$(or $(CHANGE_ADDRESSES),0)),\
 	$(error CHANGE_ADDRESSES=$(CHANGE_ADDRESSES) is invalid; set it to 1, or else omit it; nothing was changed),\
 	--change-addresses))
-# Likewise, a BINARY in the environment is meant for an upgrade, and would have a rollback or a replacement refused.
+# Likewise, a BINARY in the environment is meant for an upgrade, and would have the other targets refused.
 named_binary := $(if $(filter BINARY,$(on_command_line)),$(if $(BINARY),--binary $(call quote,$(BINARY))))
 
 # The binary would report this only after its build.
@@ -50,8 +50,8 @@ deploy: ## Install a cluster of 3 or 5 nodes, and its gateways; BINARY=ARCHIVE|P
 cluster-status: ## Show the nodes and the gateways
 	@$(or $(local_status),$(deployer) status $(inventory))
 
-rolling-restart: ## Restart the nodes and the gateways, one at a time
-	@$(deployer) restart $(inventory)
+rolling-restart: ## Restart the nodes and the gateways, one at a time; BINARY=FILE if it asks for that
+	@$(deployer) restart $(named_binary) $(inventory)
 
 upgrade: ## Roll out a new binary; BINARY=ARCHIVE|PACKAGE|PATH
 	@$(deployer) upgrade $(inventory) $(deploy_binary)

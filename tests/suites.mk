@@ -37,7 +37,7 @@ lint-dependencies:
 $(call suite,lint-scripts,ci,actionlint patch shellcheck) := The shell scripts, the GitHub workflows and the patch of powercut-nosync
 lint-scripts:
 	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/test/{.,guests,upgrades}/*.sh \
-		deploy/debian/*.p* deploy/service/*
+		deploy/debian/*.p* deploy/service/* src/deploy/src/host/host.sh
 	actionlint .github/workflows/*.yml
 	patch --batch --forward --dry-run --strip 1 <tests/powercut/no-sync.patch
 
@@ -330,14 +330,28 @@ $(call suite,deploy-recovery,manual,$(hosts_needs)) := Interrupted operations an
 $(call suite,deploy-runbook,manual,$(hosts_needs)) := Lost disks, an expired CA and moves to a new cluster
 $(call suite,deploy-operators,manual,$(hosts_needs) procps) := Edits of a live inventory, old copies and pairs of operators
 $(call suite,deploy-refusals,manual,$(hosts_needs)) := Incompatible binaries, and changes of the addresses that callers use
+environments_needs := $(filter-out prometheus,$(hosts_needs)) procps tcsh
+$(call suite,deploy-environments,manual,$(environments_needs)) := Hosts with uutils, tcsh or a strict sudo, damaged binaries, and the lock
 deployments := $(filter deploy-%,$(suites))
 $(deployments): deploy-%:
 	$(call build_dist,archive)
 	$(dist) CASES=$* deploy/test/run.sh
 
+# The coreutils of Ubuntu 26.04. They build faster with less optimization.
+uutils := $(tools)/uutils/bin/coreutils
+$(uutils):
+	CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16 \
+		cargo install --quiet coreutils --version 0.8.0 --locked --features unix --root '$(tools)/uutils'
+deploy-environments: export UUTILS = $(uutils)
+deploy-environments: $(uutils)
+
 $(call suite,dist-archive,ci,binutils jq) := Packs the debug build's archive, which checks the links of its pages
 dist-archive: build-debug
 	DIST='$(TARGET_DIR)'/$@ ONLY=archive BINARY='$(DEBUG_DIR)'/ticketing scripts/dist.sh
+
+$(call suite,debug-environments,ci,$(environments_needs)) := deploy-environments with the debug build
+debug-environments: dist-archive
+	$(MAKE) DIST='$(TARGET_DIR)'/dist-archive deploy-environments
 
 $(call suite,dist-package,manual,$(hosts_needs) debhelper lintian mmdebstrap sqlite3) := The Debian package and the archive on clean hosts
 dist-package:
@@ -376,7 +390,7 @@ dist-container:
 installations := dist-package $(deployments) $(dist_upgrades) dist-container
 installations_needs := $(foreach name,$(installations),$(needs.$(name)))
 $(call suite,test-deploy,full,$(installations_needs)) := The manual deploy-* and dist-* suites, three at a time
-test-deploy: build-previous
+test-deploy: build-previous $(uutils)
 	$(call build_dist,archive deb image)
 	$(MAKE) --jobs 3 --keep-going --output-sync $(dist) $(installations)
 

@@ -40,15 +40,23 @@ cat /etc/hosts >> "$root/etc/hosts"
 tr -d - < /proc/sys/kernel/random/uuid > "$root/etc/machine-id"
 cp "$key.pub" "$root/etc/ssh/test-key.pub"
 ssh-keygen -q -t ed25519 -N '' -f "$root/etc/ssh/test-host-key"
-# For testing deployment through sudo.
-chroot "$root" useradd --create-home --password '*' deployer
+# Deployments log in as this user, whose login is not clean. Root's is, for the tests' own commands.
+chroot "$root" useradd --create-home --password '*' --shell /bin/bash deployer
+cat > "$root/home/deployer/.bashrc" <<'END'
+echo 'Welcome!'
+printf 'Updates are available.'
+echo 'bash: warning: setlocale: LC_ALL: cannot change locale' >&2
+END
+echo 'Authorized use only.' > "$root/etc/ssh/banner"
 echo 'deployer ALL=(ALL) NOPASSWD: ALL' > "$root/etc/sudoers.d/deployer"
 # As on RHEL.
 echo 'Defaults secure_path = /sbin:/bin:/usr/sbin:/usr/bin' >> "$root/etc/sudoers.d/deployer"
+echo 'Defaults log_output, !compress_io' >> "$root/etc/sudoers.d/deployer"
 cat > "$root/etc/ssh/test.conf" <<END
-ListenAddress $address:22
+ListenAddress $address:2200
 ListenAddress $address:2222
-ListenAddress [$address6]:22
+ListenAddress [$address6]:2200
+Banner /etc/ssh/banner
 HostKey /etc/ssh/test-host-key
 AuthorizedKeysFile /etc/ssh/test-key.pub
 PermitRootLogin yes

@@ -74,6 +74,26 @@ state_of_hosts() {
 # cases that expect a failure call that command directly.
 operate() { MAKEFLAGS='' make --no-print-directory -C "$TEST_DIR" INVENTORY="$INVENTORY" "$@"; }
 
+# start_and_suspend TARGET VARIABLE=VALUE...: suspends the command after its first restart, like a laptop that goes to
+# sleep. SUSPENDED is its process group, and its output is in the file `suspended`.
+start_and_suspend() {
+	# The redirection below happens in the background, perhaps after the first grep.
+	: > "$TEST_DIR/suspended"
+	MAKEFLAGS='' setsid make -C "$TEST_DIR" INVENTORY="$INVENTORY" MAJORITY_S=1 "$@" > "$TEST_DIR/suspended" 2>&1 &
+	SUSPENDED=$!
+	until grep -q 'restart with' "$TEST_DIR/suspended"; do
+		kill -0 "$SUSPENDED" || fail "the command exited before a restart: $(cat "$TEST_DIR/suspended")"
+		sleep 0.05
+	done
+	kill -STOP -- "-$SUSPENDED"
+}
+
+# end_leases HOST...: ends a suspended command's locks, as their timeout would.
+end_leases() {
+	local host
+	for host; do on_host "$TEST_DIR" "$host" "pkill -f 'ticketing-deploy hold_loc[k]'"; done
+}
+
 leader() { { "$BINARY" deploy status "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
 # lock_as CREDENTIAL KEY: takes a lock with a copy of the credential's client directory.

@@ -28,9 +28,10 @@ start_network() {
 	ip link set hosts up
 }
 
-# start_hosts DIR COUNT: DIR must be on ext4 or XFS.
+# start_hosts DIR COUNT: DIR must be on ext4 or XFS. Only the ssh config has their port and their user.
 start_hosts() {
 	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
+	printf '%s\n' 'Port 2200' 'User deployer' 'LogLevel ERROR' >> "$dir/ssh.conf"
 	mkdir "$dir/cgroup"
 	mount -t cgroup2 cgroup2 "$dir/cgroup"
 	for ((host = 0; host < $2; host++)); do
@@ -62,4 +63,10 @@ start_host() {
 # on_host DIR HOST COMMAND: runs COMMAND as root over ssh.
 on_host() {
 	timeout "$COMMAND_TIMEOUT_S" ssh -n -F "$1/ssh.conf" -o ConnectTimeout="$CONNECT_TIMEOUT_S" -o LogLevel=ERROR "root@10.99.0.1$2" "$3"
+}
+
+# start_other_sshd DIR HOST PORT [OPTION...]: as the unit sshd-PORT.
+start_other_sshd() {
+	on_host "$1" "$2" "systemd-run --quiet --unit=sshd-$3 /usr/sbin/sshd -D -f /etc/ssh/test.conf -o ListenAddress=10.99.0.1$2:$3 ${*:4}"
+	until (: < "/dev/tcp/10.99.0.1$2/$3") 2> /dev/null; do sleep 0.05; done
 }

@@ -2,7 +2,7 @@
 # The life cycle of a three-node cluster with host names and TLS. Each case builds on the state left by the previous one.
 
 cat > "$INVENTORY" <<END
-node host-0.test admin=10.99.0.10:7225
+node host-0.test admin=10.99.0.10:7225 user=root
 node host-1.test admin=10.99.0.11:7225
 node host-2.test admin=10.99.0.12:7225 client=locks-2.test:5225 user=deployer port=2222
 settings settings.toml
@@ -13,12 +13,11 @@ END
 
 begin_case 'a failed preflight check leaves all hosts unchanged'
 state_of_hosts > "$TEST_DIR/before"
-on_host "$TEST_DIR" 2 'systemd-run --quiet --unit=squatter /usr/sbin/sshd -D -f /etc/ssh/test.conf -o ListenAddress=10.99.0.12:6225'
-sleep 0.5
+start_other_sshd "$TEST_DIR" 2 6225
 expect_exit 1 "$BINARY" deploy apply "$INVENTORY" "$BINARY"
 expect_output 'slot 2 (host-2.test): the peer address host-2.test:6225 is in use by another process'
 expect_output 'nothing was changed on any host'
-on_host "$TEST_DIR" 2 'systemctl stop squatter'
+on_host "$TEST_DIR" 2 'systemctl stop sshd-6225'
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 [[ ! -e $INVENTORY.cluster ]] || fail 'a cluster was created'
 

@@ -27,6 +27,7 @@ refused_edit() {
 }
 
 old_copy_case() {
+	local restore
 	begin_case 'an old copy of the state directory cannot revive a revoked credential, unless it is restored'
 	"$BINARY" credential add leaked --prefix shop/ --dir "$STATE"
 	expect_exit 0 operate deploy
@@ -35,15 +36,27 @@ old_copy_case() {
 	"$BINARY" credential add shop --prefix shop/ --dir "$STATE"
 	expect_exit 0 operate deploy
 	remember_hosts
-	for target in deploy rolling-restart; do
-		expect_exit 2 as_colleague "$target"
+	for target in deploy 'replace-node SLOT=1 HOST=10.99.0.13'; do
+		# shellcheck disable=SC2086 # Several words.
+		expect_exit 2 as_colleague $target
+		expect_output 'slot 0 (10.99.0.10), slot 1 (10.99.0.11), slot 2 (10.99.0.12): serial 3, by '
+		expect_output 'removed the credential leaked, added the credential shop'
 		expect_output 'revive the credential leaked'
 		expect_output 'remove the credential shop'
 	done
 	expect_same_hosts
+	restore=$(grep -o 'RESTORE=[0-9]*' "$TEST_DIR/output")
+	# These deploy no secret.
+	{ cat "$BINARY"; echo colleague; } > "$TEST_DIR/colleagues"
+	expect_exit 0 as_colleague cluster-status
+	expect_exit 0 as_colleague rolling-restart
+	expect_exit 0 as_colleague upgrade BINARY="$TEST_DIR/colleagues"
+	expect_version "$(short_checksum "$TEST_DIR/colleagues")"
+	expect_exit 0 as_colleague rollback
+	expect_version "$(short_checksum "$BINARY")"
 	! lock_with "$COLLEAGUE.cluster/client-leaked" || fail 'the revoked credential works'
 	lock_with "$STATE/client-shop"
-	expect_exit 0 as_colleague deploy "$(grep -o 'RESTORE=[0-9]*' "$TEST_DIR/output")"
+	expect_exit 0 as_colleague deploy "$restore"
 	lock_with "$COLLEAGUE.cluster/client-leaked"
 	expect_exit 2 operate deploy
 	expect_exit 0 operate deploy "$(grep -o 'RESTORE=[0-9]*' "$TEST_DIR/output")"
@@ -176,26 +189,19 @@ crashed_check_case() {
 }
 
 pair_case() {
-	local run
 	begin_case 'a second operator is refused, but not once the first has been killed or has lost the lock'
 	copy_for_colleague
 	for signal in KILL CONT; do
-		# The redirection below happens in the background, perhaps after the first grep.
-		: > "$TEST_DIR/first"
-		MAKEFLAGS='' setsid make -C "$TEST_DIR" rolling-restart INVENTORY="$INVENTORY" MAJORITY_S=1 > "$TEST_DIR/first" 2>&1 &
-		run=$!
-		until grep -qE 'restart(ed)? with' "$TEST_DIR/first"; do kill -0 "$run"; sleep 0.05; done
-		kill -STOP -- "-$run"
+		start_and_suspend rolling-restart
 		expect_exit 2 as_colleague rolling-restart
 		expect_output 'another deployment, restart or replacement is running'
 		if [[ $signal == CONT ]]; then
-			# This ends the leases as their timeout would.
-			for host in 0 1 2; do on_host "$TEST_DIR" "$host" "pkill -f 'exec 8>> lea[s]e'"; done
+			end_leases 0 1 2
 			expect_exit 0 as_colleague deploy
 			remember_hosts
 		fi
-		kill "-$signal" -- "-$run"
-		! wait "$run" || fail "the first operator went on: $(cat "$TEST_DIR/first")"
+		kill "-$signal" -- "-$SUSPENDED"
+		! wait "$SUSPENDED" || fail "the first operator went on: $(cat "$TEST_DIR/suspended")"
 		[[ $signal == KILL ]] || expect_same_hosts
 		expect_exit 0 as_colleague deploy
 	done
@@ -233,10 +239,18 @@ dry_run_case() {
 replacement_case() {
 	begin_case 'a replacement keeps its admin address, and can be scraped as it says'
 	grep -q admin= "$INVENTORY" || sed -i '2s/$/ admin=10.99.0.11:7225/' "$INVENTORY"
+	copy_for_colleague
 	under_load operate replace-node SLOT=1 HOST=10.99.0.13
 	grep -q '^node 10.99.0.13 .*admin=10.99.0.13:7225' "$INVENTORY" || fail 'admin= was dropped'
 	expect_output 'Prometheus: scrape 10.99.0.13:7225 instead of 10.99.0.11'
 	expect_scrapes 3 0 's/10.99.0.11/10.99.0.13/; /lock-gateway/,$d' "$STATE"/slot-0/{ca.pem,read.token}
+
+	begin_case 'a copy from before the replacement restarts the new node, once its inventory lists that'
+	expect_exit 2 as_colleague cluster-status
+	expect_output 'a later deployment has moved this slot to 10.99.0.13'
+	cp "$INVENTORY" "$COLLEAGUE"
+	expect_exit 0 as_colleague rolling-restart
+	expect_output 'slot 1 (10.99.0.13): restart with'
 }
 
 expect_exit 0 operate deploy

@@ -35,22 +35,30 @@ begin_case 'a refused replacement does not transfer leadership'
 LEADER_SLOT=$(leader)
 expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT"
 expect_output 'missing or invalid host'
-expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 peer=10.99.0.13:22
+expect_exit 1 "$BINARY" deploy replace "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 peer=10.99.0.13:2200
 expect_output 'nothing was changed'
 [[ $(leader) == "$LEADER_SLOT" ]] || fail 'the leader changed'
 
 begin_case 'a replacement runs no binary on the word of a host'
 FIXED=/opt/ticketing/versions/$(basename "$INVENTORY.cluster"/checksums/*-"$(short_checksum "$TEST_DIR/fixed")")/ticketing
 PLANTED=$(printf '#!/bin/sh\ntouch %q' "$TEST_DIR/ran")
-for host in 0 1 2; do on_host "$TEST_DIR" "$host" "mv $FIXED $FIXED.real; echo ${PLANTED@Q} > $FIXED"; done
+for host in 0 1 2; do on_host "$TEST_DIR" "$host" "mv $FIXED $FIXED.real; echo ${PLANTED@Q} > $FIXED; chmod +x $FIXED"; done
 expect_exit 1 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
-expect_output 'does not match its checksum in the state directory'
+expect_output 'does not match its checksum'
 expect_output 'no host has an intact copy'
 [[ ! -e $TEST_DIR/ran ]] || fail "a host's binary ran on this machine"
 on_host "$TEST_DIR" 2 "mv $FIXED.real $FIXED"
 expect_exit 0 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
+expect_output 'does not match its checksum'
+# These hosts claim that their copies are intact.
+for host in 0 1; do
+	on_host "$TEST_DIR" "$host" "printf '#!/bin/sh\n/usr/bin/sha256sum \"\$@\" | sed s/^%s/%s/' \
+		$(echo "$PLANTED" | short_checksum -) $(short_checksum "$TEST_DIR/fixed") > /usr/sbin/sha256sum; chmod +x /usr/sbin/sha256sum"
+done
+expect_exit 0 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13
 expect_output 'does not match its checksum in the state directory'
-for host in 0 1; do on_host "$TEST_DIR" "$host" "mv $FIXED.real $FIXED"; done
+[[ ! -e $TEST_DIR/ran ]] || fail "a host's binary ran on this machine"
+for host in 0 1; do on_host "$TEST_DIR" "$host" "mv $FIXED.real $FIXED; rm /usr/sbin/sha256sum"; done
 # A state directory of release 0.1.0 has no checksums.
 mv "$INVENTORY.cluster/checksums" "$TEST_DIR"
 expect_exit 1 "$BINARY" deploy replace --dry-run "$INVENTORY" 0 10.99.0.13

@@ -25,7 +25,10 @@ expect_deployed() {
 
 begin_case 'the previous release deploys with its own Makefile'
 ln -sf "$PREVIOUS_RELEASE/share/ticketing/Makefile" "$TEST_DIR"
+# Release 0.1.0 ignores the port and the user in the ssh config.
+for host in 0 1 2 4; do start_other_sshd "$TEST_DIR" "$host" 22; done
 expect_exit 0 operate deploy
+for host in 0 1 2 4; do on_host "$TEST_DIR" "$host" 'systemctl stop sshd-22'; done
 expect_deployed "$PREVIOUS_BINARY"
 cp -a "$INVENTORY.cluster/client-shop" "$CALLER"
 install_proxy 3

@@ -189,9 +189,19 @@ fn pure_modules_are_deterministic() {
             "the simulator must be able to run this module",
         );
     }
-    for path in ["plan", "driver.rs", "facts.rs", "layout.rs", "state.rs"] {
+    for path in ["plan", "driver.rs", "facts", "layout", "state.rs"] {
         let reason = "the deployment's planner and its simulation must not do I/O";
-        let mut words = [IMPURE, &["Command", "crate::ssh", "std::fs"]].concat();
+        let mut words = [
+            IMPURE,
+            &[
+                "Command",
+                "crate::local",
+                "crate::world",
+                "Connection",
+                "std::fs",
+            ],
+        ]
+        .concat();
         // A message names the sysctl fs.nr_open.
         words.retain(|&word| word != "fs");
         forbid(&format!("src/deploy/src/{path}"), &words, reason);

@@ -7,15 +7,6 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A shell script that asks the binary `$1` for its formats, and prints at most one line.
-///
-/// Release 0.1.0 has no such command, and its version number alone may be that of any earlier commit. All builds with
-/// that number that have the `deploy` command have its formats.
-pub(crate) const QUERY: &str = concat!(
-    r#""$1" formats || case $("$1" --version) in "ticketing 0.1.0" | "ticketing 0.1.0+"*) "#,
-    r#""$1" deploy --help > /dev/null && echo 0.1.0 ;; esac"#
-);
-
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Formats {
     /// Two nodes can share a cluster if they have a version in common.
@@ -32,12 +23,19 @@ pub struct Supported {
 }
 
 impl Formats {
-    /// Reads the output of [`QUERY`].
-    pub(crate) fn parse(reply: &str) -> Option<Self> {
-        match reply.trim() {
-            "0.1.0" => Some(Self::of_first_release()),
-            json => serde_json::from_str(json).ok(),
+    /// Asks a binary for its formats. `run` runs it with the given arguments, and returns its output if it succeeds.
+    ///
+    /// Release 0.1.0 has no such command, and its version number alone may be that of any earlier commit. All builds
+    /// with that number that have the `deploy` command have its formats.
+    pub(crate) fn query(run: impl Fn(&[&str]) -> Option<String>) -> Option<Self> {
+        if let Some(json) = run(&["formats"]) {
+            return serde_json::from_str(&json).ok();
         }
+        let version = run(&["--version"])?;
+        let without_commit = version.trim().split('+').next()?;
+        let is_first_release =
+            without_commit == "ticketing 0.1.0" && run(&["deploy", "--help"]).is_some();
+        is_first_release.then(Self::of_first_release)
     }
 
     pub(crate) fn of_first_release() -> Self {

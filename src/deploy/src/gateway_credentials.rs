@@ -37,11 +37,11 @@ pub(crate) fn derive(state: &State) -> Files {
     files
 }
 
-/// The token of the gateways that use the credential `name`, if that has the token `own`.
-pub(crate) fn token(state: &State, name: &str, own: &[u8]) -> Vec<u8> {
+/// The token of the gateways that use the credential `name`, given that credential's own token.
+pub(crate) fn token(state: &State, name: &str, application_token: &[u8]) -> Vec<u8> {
     match secret(state) {
-        Some(secret) if !is_gateway_name(name) => derive_token(&secret, own),
-        _ => own.to_vec(),
+        Some(secret) if !is_gateway_name(name) => derive_token(&secret, application_token),
+        _ => application_token.to_vec(),
     }
 }
 
@@ -56,6 +56,7 @@ fn applications(state: &State) -> impl Iterator<Item = &str> {
     names.filter(|name| !is_gateway_name(name))
 }
 
+/// The contents of a gateway's token file: an HMAC of its application's token.
 fn derive_token(secret: &AuthToken, application_token: &[u8]) -> Vec<u8> {
     // `check-config` reports an invalid token before any host gets it.
     let application_token = ticketing_input::token::parse(application_token).unwrap_or_default();
@@ -63,6 +64,7 @@ fn derive_token(secret: &AuthToken, application_token: &[u8]) -> Vec<u8> {
     format!("{token}\n").into()
 }
 
+/// The derived token files of one node, and its `credentials.toml` with an entry for each derived credential.
 fn derive_for_node(state: &State, secret: &AuthToken, node: &Member) -> Files {
     let text = state.text(&node.path(CREDENTIALS_FILE));
     // `check-config` reports an invalid file before any host gets it.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use ticketing_console::redact;
 
+use crate::error::{Error, UsageError};
 use crate::formats::Formats;
 use crate::inventory::{Inventory, Listener, Login, Node};
 use crate::layout::Service;
 use crate::state::{Files, State};
-use crate::{Result, bail};
 
 pub(crate) struct Goal {
     pub operation: Operation,
@@ -35,13 +35,18 @@ pub(crate) struct Goal {
     pub is_dry_run: bool,
 }
 
-/// Each string is the version of the operator's binary, as `RELEASE-CHECKSUM`.
+/// Each `version` is that of the operator's binary, as `RELEASE-CHECKSUM`.
 pub(crate) enum Operation {
-    Deploy(String),
+    Deploy {
+        version: String,
+    },
     Status,
     Restart,
-    /// With the formats that the binary reports, if it does.
-    Upgrade(String, Option<Formats>),
+    Upgrade {
+        version: String,
+        /// `None` if the binary does not report them.
+        formats: Option<Formats>,
+    },
     Rollback,
     Replace(Box<Replacement>),
 }
@@ -88,30 +93,37 @@ impl Target {
 }
 
 impl Goal {
-    /// Puts `entry`, the end of a `node` line, into a slot of the inventory.
-    pub fn replace(&mut self, slot: &str, entry: &str, state: &State) -> Result<Operation> {
-        let (before, last) = (self.inventory.clone(), self.inventory.nodes.len() - 1);
+    /// Prepares the replacement of a slot's node: puts `entry`, the end of a `node` line, into that slot of the
+    /// inventory, and finds the host of the old node.
+    pub fn replace(
+        &mut self,
+        slot: &str,
+        entry: &str,
+        state: &State,
+    ) -> Result<Operation, UsageError> {
+        let before = self.inventory.clone();
+        let last = before.nodes.len() - 1;
         let Some(slot) = slot.parse().ok().filter(|&number| number <= last) else {
-            bail!(
-                "SLOT={}: this cluster has slots 0 to {last}",
-                redact::value(slot)
-            );
+            let given = redact::value(slot).to_string();
+            return Err(UsageError::Slot { given, last });
         };
-        let invalid = |error| format!("invalid HOST: {error}");
-        let new_host = Node::host_in(entry).map_err(invalid)?;
-        // The inventory may list the new host already, after an edit or an interrupted run.
-        let recorded = match state.pending(slot) {
+        let new_host = Node::host_in(entry)?;
+        let old_placement = match state.pending(slot) {
+            // This resumes an interrupted run, whose options still apply.
             Some(pending) if pending.host == new_host => {
-                let earlier = format!("{} {}", pending.host, pending.options);
-                self.inventory = before.with_node(slot, &earlier).map_err(invalid)?;
-                Some(pending.old_login)
+                let earlier_entry = format!("{} {}", pending.host, pending.options);
+                self.inventory = before.with_node(slot, &earlier_entry)?;
+                Some(pending.old_placement)
             }
             _ => (state.slots.get(slot)).and_then(|node| state.placement(&node.dir)),
         };
-        self.inventory = self.inventory.with_node(slot, entry).map_err(invalid)?;
+        self.inventory = self.inventory.with_node(slot, entry)?;
         let mut old = before.nodes[slot].clone();
-        if let Some(login) = recorded.filter(|login| !login.is_at(&old.login)) {
-            old.login = login;
+        // The inventory may list the new host already, after an edit or an interrupted run.
+        if let Some(placement) = old_placement
+            && !placement.is_at(&old.login)
+        {
+            old.login = placement.login();
         }
         Ok(Operation::Replace(Replacement { slot, before, old }.into()))
     }
@@ -131,9 +143,32 @@ impl Goal {
         matches!(self.operation, Operation::Status)
     }
 
-    pub fn parse_state(&self, files: Files) -> Result<State> {
-        let dir = self.inventory.state_dir.display();
-        State::parse(files).map_err(|error| format!("the state directory {dir} {error}"))
+    /// Whether the operation gives the hosts the state directory's secrets, and so needs a current copy of it.
+    pub fn deploys_secrets(&self) -> bool {
+        matches!(
+            self.operation,
+            Operation::Deploy { .. } | Operation::Replace(_)
+        )
+    }
+
+    /// The name under which this run holds the hosts' locks. Other operators see it.
+    pub fn lock_owner(&self) -> String {
+        let make_target = match self.operation {
+            Operation::Deploy { .. } => "deploy",
+            Operation::Status => "cluster-status",
+            Operation::Restart => "rolling-restart",
+            Operation::Upgrade { .. } => "upgrade",
+            Operation::Rollback => "rollback",
+            Operation::Replace(_) => "replace-node",
+        };
+        format!("{} with make {make_target}", self.run_id)
+    }
+
+    pub fn parse_state(&self, files: Files) -> Result<State, Error> {
+        State::parse(files).map_err(|cause| Error::State {
+            dir: self.inventory.state_dir.clone(),
+            cause,
+        })
     }
 
     pub fn targets(&self) -> Vec<Target> {

@@ -13,15 +13,16 @@
 //! | `gateways.secret` | the key with which [`gateway_credentials`] derives the gateways' own tokens |
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use ticketing_input::file::decode;
 use ticketing_node::config::Origin;
 use ticketing_raftlog::{ClusterId, NodeId};
 
+use crate::gateway_credentials;
 use crate::inventory::Login;
 use crate::layout::is_sha256;
-use crate::{Result, bail, gateway_credentials};
 
 pub(crate) const SERIALS_FILE: &str = "serials";
 pub(crate) const REVOKED_FILE: &str = "revoked-tokens";
@@ -31,7 +32,7 @@ pub(crate) const CHECKSUMS_DIR: &str = "checksums";
 /// The contents of files by their relative paths. A data directory is one empty file.
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct State {
     pub files: Files,
     /// See [`gateway_credentials::derive`].
@@ -59,9 +60,43 @@ pub(crate) struct Member {
 pub(crate) struct Pending<'a> {
     pub node: &'a Member,
     pub host: &'a str,
-    pub old_login: Login,
+    /// The host of the node that is being replaced.
+    pub old_placement: Placement,
     /// The `NAME=VALUE` words of the new node's line.
     pub options: &'a str,
+}
+
+/// The stored form of a login: `HOST PORT USER` in a file, or an object in a host's record.
+///
+/// Port 22 and the user root also stand for a line that names none. So the form is the same for all operators,
+/// whatever their ssh configs say.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Placement {
+    pub host: String,
+    pub port: u16,
+    pub user: String,
+}
+
+/// A line of the file `serials`.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Serial<'a> {
+    pub number: u64,
+    /// Names the run.
+    pub id: &'a str,
+}
+
+/// Each message continues a sentence that starts with the directory's path.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StateError {
+    #[error("has a damaged cluster.json; restore it from a backup")]
+    DamagedClusterFile,
+    #[error("has no cluster.json; restore it, or finish `ticketing cluster init --from`")]
+    NoClusterFile,
+    #[error(
+        "has a slot-{slot}.now that names no node of its cluster.json, as after unpacking a backup over newer files; \
+         restore the backup into an empty directory"
+    )]
+    UnknownNode { slot: usize },
 }
 
 #[derive(Deserialize)]
@@ -81,53 +116,56 @@ struct AddedNode {
 }
 
 impl State {
-    /// The error continues a sentence that starts with the directory's path.
-    pub fn parse(files: Files) -> Result<Self> {
-        let damaged = |name: &str| format!("has a damaged {name}; restore it from a backup");
+    pub fn parse(files: Files) -> Result<Self, StateError> {
         let mut state = match files.get("cluster.json") {
-            Some(json) => Self::parse_cluster(json).ok_or(damaged("cluster.json"))?,
+            Some(json) => Self::parse_cluster(json).ok_or(StateError::DamagedClusterFile)?,
             None if files.is_empty() => Self::default(),
-            None => {
-                bail!("has no cluster.json; restore it, or finish `ticketing cluster init --from`")
-            }
+            None => return Err(StateError::NoClusterFile),
         };
         state.files = files;
         for slot in 0..state.slots.len() {
             let name = format!("slot-{slot}.now");
             if state.has(&name) {
                 let node = state.node_in(slot, state.text(&name).trim());
-                let error = format!(
-                    "has a {name} that names no node of its cluster.json, as after unpacking a backup \
-                     over newer files; restore the backup into an empty directory"
-                );
-                state.slots[slot] = node.ok_or(error)?.clone();
+                state.slots[slot] = node.ok_or(StateError::UnknownNode { slot })?.clone();
             }
         }
         state.derived = gateway_credentials::derive(&state);
         Ok(state)
     }
 
+    /// Reads `cluster.json` into a state without files, in which each slot has its first node.
     fn parse_cluster(json: &[u8]) -> Option<Self> {
         let file: ClusterFile = serde_json::from_str(decode(json).ok()?).ok()?;
-        let (mut nodes, size) = (Vec::new(), file.node_ids.len());
-        let added = file.added.iter().map(|node| (node.slot, &node.node_id));
-        for (slot, id) in file.node_ids.iter().enumerate().chain(added) {
-            let dir = match nodes.len() < size {
-                true => format!("slot-{slot}"),
-                false => format!("slot-{slot}-{id:.8}"),
-            };
-            let origin = Origin {
-                cluster_id: ClusterId::parse(&file.cluster_id)?,
-                node_id: NodeId::parse(id)?,
-            };
-            nodes.push(Member { slot, origin, dir });
+        let cluster_id = ClusterId::parse(&file.cluster_id)?;
+        let origin_of = |node_id: &str| {
+            let node_id = NodeId::parse(node_id)?;
+            Some(Origin {
+                cluster_id,
+                node_id,
+            })
+        };
+        let mut slots = Vec::new();
+        for (slot, node_id) in file.node_ids.iter().enumerate() {
+            slots.push(Member {
+                slot,
+                origin: origin_of(node_id)?,
+                dir: format!("slot-{slot}"),
+            });
         }
-        (size > 0).then(|| Self {
+        if slots.is_empty() {
+            return None;
+        }
+        let mut nodes = slots.clone();
+        for added in &file.added {
+            nodes.push(Member::added(added.slot, origin_of(&added.node_id)?));
+        }
+        Some(Self {
             files: Files::new(),
             derived: Files::new(),
             identity: file.identity_fingerprint,
             has_grown: file.grown_from.is_some(),
-            slots: nodes[..size].to_vec(),
+            slots,
             nodes,
         })
     }
@@ -163,6 +201,7 @@ impl State {
         BTreeMap::from_iter(self.files_in(&node.dir).filter(|(name, _)| is_token(name)))
     }
 
+    /// The node that has this slot and this subdirectory.
     fn node_in(&self, slot: usize, dir: &str) -> Option<&Member> {
         (self.nodes.iter()).find(|node| node.slot == slot && node.dir == dir)
     }
@@ -177,17 +216,19 @@ impl State {
         self.has(&format!("{dir}/placed"))
     }
 
-    pub fn placement(&self, dir: &str) -> Option<Login> {
-        Login::parse(self.text(&format!("{dir}/placed")))
+    /// The host to which the node or the gateway with this subdirectory was deployed.
+    pub fn placement(&self, dir: &str) -> Option<Placement> {
+        Placement::parse(self.text(&format!("{dir}/placed")))
     }
 
+    /// The unfinished replacement of this slot, if there is one.
     pub fn pending(&self, slot: usize) -> Option<Pending<'_>> {
         let mut lines = self.text(&format!("slot-{slot}.next")).lines();
         let mut words = lines.next()?.splitn(3, ' ');
         Some(Pending {
             node: self.node_in(slot, words.next()?)?,
             host: words.next()?,
-            old_login: Login::parse(words.next()?)?,
+            old_placement: Placement::parse(words.next()?)?,
             options: lines.next().unwrap_or_default(),
         })
     }
@@ -198,15 +239,23 @@ impl State {
         is_sha256(sha256).then_some(sha256)
     }
 
-    /// The serials with their IDs, oldest first.
-    pub fn serials(&self) -> impl Iterator<Item = (u64, &str)> {
-        let lines = self.text(SERIALS_FILE).lines();
-        let words = lines.filter_map(|line| line.split_once(' '));
-        words.filter_map(|(serial, id)| Some((serial.parse().ok()?, id)))
+    /// Oldest first.
+    pub fn serials(&self) -> impl Iterator<Item = Serial<'_>> {
+        self.text(SERIALS_FILE).lines().filter_map(|line| {
+            let (number, id) = line.split_once(' ')?;
+            let number = number.parse().ok()?;
+            Some(Serial { number, id })
+        })
     }
 }
 
 impl Member {
+    /// A node that was created to replace another.
+    pub fn added(slot: usize, origin: Origin) -> Self {
+        let dir = format!("slot-{slot}-{:.8}", origin.node_id.to_string());
+        Self { slot, origin, dir }
+    }
+
     /// The path of one of its files in the state directory.
     pub fn path(&self, file: &str) -> String {
         format!("{}/{file}", self.dir)
@@ -224,6 +273,41 @@ impl Member {
     }
 }
 
+impl Placement {
+    pub fn of(login: &Login) -> Self {
+        Self {
+            host: login.host.clone(),
+            port: login.port.unwrap_or(Login::DEFAULT_PORT),
+            user: login.user.clone().unwrap_or("root".to_owned()),
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split_whitespace();
+        let login = Login::new(words.next()?, Some(words.next()?), Some(words.next()?));
+        Some(Self::of(&login.ok()?))
+    }
+
+    pub fn login(&self) -> Login {
+        Login {
+            host: self.host.clone(),
+            port: Some(self.port).filter(|&port| port != Login::DEFAULT_PORT),
+            user: Some(self.user.clone()).filter(|user| user != "root"),
+        }
+    }
+
+    pub fn is_at(&self, login: &Login) -> bool {
+        self.login().is_at(login)
+    }
+}
+
+impl fmt::Display for Placement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} {}", self.host, self.port, self.user)
+    }
+}
+
+/// The files in the subdirectory `dir`, by their paths inside it.
 fn below<'a>(files: &'a Files, dir: &str) -> impl Iterator<Item = (&'a str, &'a [u8])> + use<'a> {
     let prefix = format!("{dir}/");
     let files = files.range(prefix.clone()..);

@@ -4,74 +4,125 @@
 //! operator, or from a host if they have the SHA-256 that the state directory recorded when an operator supplied them.
 //! The hosts' records do not cover these checksums, so a copy of the directory that lacks one is still current.
 
-use super::{Host, Planner};
-use crate::goal::Supplied;
+use super::cluster::targets_of;
+use super::{Cluster, Host, PlanBuilder, Refusal};
+use crate::goal::{Goal, Supplied};
+use crate::layout::{self, PREVIOUS};
 use crate::state::CHECKSUMS_DIR;
 use crate::step::{Change, Source};
-use crate::{Result, bail};
 
-impl<'a> Planner<'a> {
-    /// Where to get a trusted copy of this version. The error asks the operator for one.
-    pub(super) fn source(&self, version: &str) -> Result<Source> {
-        if self.supplied(version).is_some() {
-            return Ok(Source::Operator);
+/// Where to get a trusted copy of this version. The refusal asks the operator for one.
+pub(super) fn source(cluster: &Cluster<'_>, version: &str) -> Result<Source, Refusal> {
+    if supplied(cluster.goal, version).is_some() {
+        return Ok(Source::Operator);
+    }
+    let version = version.to_owned();
+    let Some(sha256) = cluster.state.checksum(&version) else {
+        return Err(Refusal::NoChecksum { version });
+    };
+    let mut holders = Host::all(cluster.goal, cluster.hosts);
+    holders.retain(|host| host.versions.contains(&version));
+    if holders.is_empty() {
+        return Err(Refusal::NoHolder { version });
+    }
+    Ok(Source::Hosts {
+        holders: targets_of(&holders),
+        sha256: sha256.to_owned(),
+    })
+}
+
+/// The binary that the operator has named with `BINARY=`, which must not be ignored.
+pub(super) fn named_version(goal: &Goal) -> Option<&str> {
+    let binary = goal.binary.as_ref()?;
+    (!binary.is_default).then_some(&binary.version)
+}
+
+/// Records the checksum of this version if it is the operator's, so that later runs can copy it between hosts.
+pub(super) fn record_checksum(goal: &Goal, plan: &mut PlanBuilder<'_>, version: &str) {
+    if let Some(Supplied { sha256, .. }) = supplied(goal, version) {
+        plan.save(format!("{CHECKSUMS_DIR}/{version}"), format!("{sha256}\n"));
+    }
+}
+
+/// The change that copies a binary to the host, unless that has it intact.
+pub(super) fn copy_change(
+    cluster: &Cluster<'_>,
+    host: Host<'_>,
+    version: &str,
+) -> Result<Option<Change>, Refusal> {
+    if host.versions.contains(version) {
+        return Ok(None);
+    }
+    Ok(Some(Change::CopyBinary {
+        version: version.to_owned(),
+        source: source(cluster, version).map_err(|refusal| Refusal::on(host, refusal))?,
+    }))
+}
+
+/// The changes that point the link `path` to a binary, which is copied first if the host lacks it.
+pub(super) fn link_changes(
+    cluster: &Cluster<'_>,
+    host: Host<'_>,
+    path: &str,
+    version: &str,
+) -> Result<Vec<Change>, Refusal> {
+    let mut changes = Vec::new();
+    changes.extend(copy_change(cluster, host, version)?);
+    changes.extend(host.link_change(path, layout::link_target(version)));
+    Ok(changes)
+}
+
+/// The version with which the host's service would start, if that is missing or damaged.
+pub(super) fn lacking_version(host: Host<'_>) -> Option<&str> {
+    host.version()
+        .filter(|&version| !host.versions.contains(version))
+}
+
+/// Reinstalls a node's binary if that is missing or damaged. If there is no trusted copy, a running node only gets a
+/// warning, so that it cannot hold up a revocation.
+pub(super) fn repair(
+    cluster: &Cluster<'_>,
+    plan: &mut PlanBuilder<'_>,
+    node: Host<'_>,
+) -> Result<(), Refusal> {
+    let Some(version) = lacking_version(node) else {
+        return Ok(());
+    };
+    match copy_change(cluster, node, version) {
+        Ok(Some(copy)) => plan.change(node, copy),
+        Ok(None) => {}
+        Err(refusal) if node.process.is_some() => plan.warn(format!("warning: {refusal}")),
+        Err(refusal) => return Err(refusal),
+    }
+    Ok(())
+}
+
+pub(super) fn warn_of_damage(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
+    for host in Host::all(cluster.goal, cluster.hosts) {
+        for version in &host.machine.damaged_versions {
+            plan.warn(format!(
+                "warning: {host}: {} cannot be run or does not match its checksum; it is damaged, or the host is \
+                 compromised",
+                layout::binary_path(version)
+            ));
         }
-        let remedy = "rerun the command with BINARY=FILE, naming the release archive, package or \
-                      binary that was installed. Do not take it from a host that you cannot trust";
-        let Some(sha256) = self.state.checksum(version) else {
-            bail!(
-                "the binary {version} is needed, but the state directory has no checksum with which \
-                 to verify a host's copy; {remedy}"
-            );
-        };
-        let mut holders = Vec::from_iter(self.hosts.keys().copied());
-        holders.retain(|&target| {
-            (self.host(target)).is_some_and(|host| host.versions.contains(version))
-        });
-        if holders.is_empty() {
-            bail!("no reachable host has the binary {version}; {remedy}");
-        }
-        let sha256 = sha256.to_owned();
-        Ok(Source::Hosts { holders, sha256 })
     }
+}
 
-    /// The binary that the operator has named with `BINARY=`, which must not be ignored.
-    pub(super) fn named_version(&self) -> Option<&'a str> {
-        let binary = self.goal.binary.as_ref()?;
-        (!binary.is_default).then_some(&binary.version)
-    }
+/// The most common target of the nodes' `previous` links. A reused host's may be missing or stale.
+pub(super) fn previous_version<'a>(nodes: &[Host<'a>]) -> Option<&'a str> {
+    let linked = Vec::from_iter(
+        nodes
+            .iter()
+            .filter_map(|node| node.facts.linked_version(PREVIOUS)),
+    );
+    let count = |version: &&str| linked.iter().filter(|other| *other == version).count();
+    linked.iter().copied().max_by_key(count)
+}
 
-    /// Records the checksum of this version if it is the operator's, so that later runs can copy it between hosts.
-    pub(super) fn record_checksum(&mut self, version: &str) {
-        if let Some(Supplied { sha256, .. }) = self.supplied(version) {
-            self.save(format!("{CHECKSUMS_DIR}/{version}"), format!("{sha256}\n"));
-        }
-    }
-
-    /// Copies a binary, unless the host has it.
-    pub(super) fn copy_binary(&self, host: Host<'_>, version: &str) -> Result<Option<Change>> {
-        if host.versions.contains(version) {
-            return Ok(None);
-        }
-        let source = self.source(version);
-        let source = source.map_err(|error| format!("{host}: {error}"))?;
-        Ok(Some(Change::CopyBinary(version.to_owned(), source)))
-    }
-
-    /// Points a link to a binary, which is copied first if the host lacks it.
-    pub(super) fn link_binary(
-        &self,
-        host: Host<'_>,
-        path: &str,
-        version: &str,
-    ) -> Result<Vec<Change>> {
-        let copy = self.copy_binary(host, version)?.into_iter();
-        Ok(Vec::from_iter(
-            copy.chain(host.link(path, format!("versions/{version}"))),
-        ))
-    }
-
-    fn supplied(&self, version: &str) -> Option<&'a Supplied> {
-        (self.goal.binary.as_ref()).filter(|binary| binary.version == version)
-    }
+/// The operator's binary, if it is this version.
+fn supplied<'a>(goal: &'a Goal, version: &str) -> Option<&'a Supplied> {
+    goal.binary
+        .as_ref()
+        .filter(|binary| binary.version == version)
 }

@@ -1,240 +1,359 @@
 //! `make rolling-restart`, `make upgrade` and `make rollback`.
 //!
-//! Nodes that are down restart first, because a majority may need them, then unhealthy ones, and the
-//! leader last. Gateways follow the nodes, but precede them in a rollback, and while they
-//! [switch to their own credential](super::gateway_switch).
+//! Nodes that are down restart first, because a majority may need them, then unhealthy ones, and the leader last.
+//! Gateways follow the nodes, but precede them in a rollback, and while they
+//! [switch to their own credential](super::gateways::switch).
 
-use super::deploy::Install;
-use super::{Host, Planner, refuse_if_any, require};
-use crate::goal::Operation;
-use crate::layout::{PREVIOUS, Service};
+use super::install::Install;
+use super::preflight::{compatibility, requirements};
+use super::serial::{Freshness, old_copy};
+use super::{
+    Cluster, Host, PlanBuilder, Refusal, binaries, gateways, require_none, safety, serial,
+};
+use crate::goal::{Goal, Operation};
+use crate::layout::{self, PREVIOUS, Service};
 use crate::step::{Admin, Change, Check, Step};
-use crate::{Result, bail};
 
-impl<'a> Planner<'a> {
-    pub(super) fn roll(&mut self) -> Result {
-        let is_rollback = matches!(self.goal.operation, Operation::Rollback);
-        let is_upgrade = matches!(self.goal.operation, Operation::Upgrade(..));
-        // Without a version, each target restarts with its own. A rollback would return to `fallback`.
-        let (version, fallback) = match &self.goal.operation {
-            Operation::Upgrade(version, _) => {
-                refuse_if_any(self.unmet(&self.active()))?;
-                (Some(version.as_str()), self.fallback(version))
-            }
-            Operation::Rollback => {
-                let none = "there is no previous version to roll back to; install one with make \
-                            upgrade BINARY=PATH";
-                let previous = self.previous_version().ok_or(none)?;
-                if let Some(named) = self.named_version().filter(|&named| named != previous) {
-                    bail!(
-                        "BINARY is {named}, but the previous binary is {previous}; name that one, or \
-                         install another with make upgrade"
-                    );
-                }
-                (Some(previous), None)
-            }
-            _ => (None, None),
-        };
-        if let Some(version) = version {
-            self.check_compatibility(version)?;
-            if is_upgrade && !self.has_steps() {
-                self.prepare_gateway_switch()?;
-            }
-            if self.has_steps() {
-                return Ok(());
-            }
-            self.record_checksum(version);
-        }
-        for (host, version) in self.active().into_iter().zip(version.into_iter().cycle()) {
-            // A gateway's host may just have got the binary for its node.
-            self.observe();
-            self.change(host, self.copy_binary(host, version)?);
-        }
+/// The binaries of one run.
+#[derive(Clone, Copy, Default)]
+struct Versions<'a> {
+    /// `None` in a rolling restart, in which each target keeps its own.
+    new: Option<&'a str>,
+    /// In an upgrade, the one to which a later rollback would return.
+    fallback: Option<&'a str>,
+}
 
-        let gateways_go_first = self.gateways_go_first();
-        // A binary that cannot read the nodes' data must be refused before a gateway stops too.
-        self.check_starts(version);
-        if is_upgrade {
-            self.write_gateway_credentials()?;
-        }
-        if !gateways_go_first {
-            self.roll_nodes(version, fallback);
-        }
-        for (host, version) in self.due(self.gateways_in_order(), version) {
-            self.await_turn(host);
-            if is_upgrade && gateways_go_first {
-                self.link_fallback(fallback);
-            }
-            self.restart_gateway(host, version);
-        }
-        self.await_restarted_gateways();
-        if gateways_go_first {
-            self.roll_nodes(version, fallback);
-        }
-        // A rerun has no gateway left to restart, but must not pass while one is still failing.
-        let hosts = if is_rollback {
-            self.nodes()
-        } else {
-            self.active()
-        };
-        self.gate(self.is_healthy(&hosts));
+/// A target that has yet to restart, and the version with which it will.
+#[derive(Clone, Copy)]
+struct Due<'a> {
+    host: Host<'a>,
+    version: &'a str,
+}
 
-        if is_upgrade {
-            self.link_fallback(fallback);
-            self.remove_binaries([version, fallback]);
+pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) -> Result<(), Refusal> {
+    let is_upgrade = matches!(cluster.goal.operation, Operation::Upgrade { .. });
+    if is_upgrade {
+        Refusal::if_any(requirements::unmet(cluster, &cluster.active()))?;
+    }
+    let versions = choose_versions(cluster)?;
+    if let Some(new) = versions.new {
+        compatibility::check(cluster, plan, new)?;
+        if is_upgrade && !plan.has_steps() {
+            gateways::switch::prepare(cluster, plan)?;
         }
-        self.plan.summary.extend(self.outdated_hosts());
-        let is_stale = |own: &Install<'_>| !own.host.file_changes(&own.files).is_empty();
-        let is_stale_gateway = |&host: &Host<'_>| {
-            let changes = self.gateway_changes(host, host.version().unwrap_or_default());
-            changes.is_ok_and(|changes| !changes.is_empty())
-        };
-        if self.installs(&self.goal.inventory).iter().any(is_stale)
-            || self.gateways().iter().any(is_stale_gateway)
+        if plan.has_steps() {
+            return Ok(());
+        }
+        binaries::record_checksum(cluster.goal, plan, new);
+    }
+    copy_binaries(cluster, plan, versions)?;
+    // A binary that cannot read the nodes' data must be refused before a gateway stops too.
+    check_starts(cluster, plan, versions);
+    if is_upgrade {
+        gateways::switch::write_credentials(cluster, plan)?;
+    }
+
+    if gateways_go_first(cluster) {
+        restart_gateways(cluster, plan, versions);
+        restart_nodes(cluster, plan, versions);
+    } else {
+        restart_nodes(cluster, plan, versions);
+        restart_gateways(cluster, plan, versions);
+    }
+    // A rerun has no gateway left to restart, but must not pass while one is still failing.
+    let must_be_healthy = match cluster.goal.operation {
+        Operation::Rollback => cluster.nodes(),
+        _ => cluster.active(),
+    };
+    plan.gate(cluster.health.are_healthy(&must_be_healthy));
+
+    if is_upgrade {
+        link_fallback(cluster, plan, versions);
+        remove_unused_binaries(cluster, plan, versions);
+    }
+    advise(cluster, plan);
+    Ok(())
+}
+
+/// Refuses a rollback without a previous version, and a `BINARY=` that a rollback or a restart would not use.
+fn choose_versions<'a>(cluster: &Cluster<'a>) -> Result<Versions<'a>, Refusal> {
+    let nodes = cluster.nodes();
+    let named = binaries::named_version(cluster.goal).map(str::to_owned);
+    match &cluster.goal.operation {
+        Operation::Upgrade { version, .. } => Ok(Versions {
+            new: Some(version),
+            fallback: fallback(&nodes, version),
+        }),
+        Operation::Rollback => {
+            let previous = binaries::previous_version(&nodes).ok_or(Refusal::NoPreviousVersion)?;
+            if let Some(named) = named.filter(|named| named != previous) {
+                let previous = previous.to_owned();
+                return Err(Refusal::NotThePreviousBinary { named, previous });
+            }
+            Ok(Versions {
+                new: Some(previous),
+                fallback: None,
+            })
+        }
+        _ => {
+            let is_unused = |named: &String| {
+                cluster
+                    .active()
+                    .iter()
+                    .all(|host| host.version() != Some(named))
+            };
+            if let Some(named) = named.filter(is_unused) {
+                let running = nodes[0].version().unwrap_or("another").to_owned();
+                return Err(Refusal::NotTheRunningBinary { named, running });
+            }
+            Ok(Versions::default())
+        }
+    }
+}
+
+/// The last version other than `new` that all nodes ran, so that a rollback never returns to a partial upgrade.
+fn fallback<'a>(nodes: &[Host<'a>], new: &str) -> Option<&'a str> {
+    let first = nodes.first()?.version();
+    let do_all_have_it = nodes.iter().all(|node| node.version() == first);
+    match first {
+        Some(common) if do_all_have_it && common != new => Some(common),
+        _ => binaries::previous_version(nodes),
+    }
+}
+
+/// Gives each host the binary with which it will restart, unless it has that intact.
+fn copy_binaries(
+    cluster: &Cluster<'_>,
+    plan: &mut PlanBuilder<'_>,
+    versions: Versions<'_>,
+) -> Result<(), Refusal> {
+    for host in cluster.active() {
+        if let Some(version) = versions.new.or(host.version())
+            && let Some(copy) = binaries::copy_change(cluster, host, version)?
         {
-            let sources = "the inventory, the state directory or this release";
-            let command = self.goal.make("deploy");
-            self.advise(format!(
-                "{sources} has changes that the hosts lack; run {command}"
-            ));
+            // A gateway's host may just have got the binary for its node.
+            if host.target.is_gateway() {
+                plan.require_fresh_facts();
+            }
+            plan.change(host, copy);
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    fn gateways_go_first(&self) -> bool {
-        let is_ready = |gateway: Host<'_>| self.has_restarted(gateway) || self.is_serving(gateway);
-        let is_wanted = match self.goal.operation {
-            // A gateway that is not ready must not hold up the rollback of the nodes.
-            Operation::Rollback => self.gateways().into_iter().all(is_ready),
-            Operation::Upgrade(..) => self.is_switching_gateways(),
-            _ => false,
+/// Whether the gateways restart before the nodes. They need a leader, and the order cannot change after the first node.
+fn gateways_go_first(cluster: &Cluster<'_>) -> bool {
+    let Cluster {
+        health, progress, ..
+    } = cluster;
+    let is_ready =
+        |gateway: &Host<'_>| progress.has_restarted(gateway.target) || health.is_serving(*gateway);
+    let is_wanted = match cluster.goal.operation {
+        // A gateway that is not ready must not hold up the rollback of the nodes.
+        Operation::Rollback => cluster.gateways().iter().all(is_ready),
+        Operation::Upgrade { .. } => gateways::switch::is_in_progress(cluster),
+        _ => false,
+    };
+    let has_restarted_node = progress
+        .restarts()
+        .any(|restart| !restart.target.is_gateway());
+    is_wanted && health.leader().is_some() && !has_restarted_node
+}
+
+/// Those of the `hosts` that have yet to restart. In an upgrade or a rollback, one that runs the new version need not.
+fn due<'a>(cluster: &Cluster<'_>, hosts: Vec<Host<'a>>, versions: Versions<'a>) -> Vec<Due<'a>> {
+    let mut due = Vec::new();
+    for host in hosts {
+        let runs_new_version = versions.new.is_some()
+            && host.version() == versions.new
+            && host.running_version() == versions.new;
+        if cluster.progress.has_restarted(host.target)
+            || (runs_new_version && !host.is_restart_due())
+        {
+            continue;
+        }
+        if let Some(version) = versions.new.or(host.version()) {
+            due.push(Due { host, version });
+        }
+    }
+    due
+}
+
+/// Checks that each remaining node would start again. This repeats after every restart, so that the run stops as early
+/// as it can.
+fn check_starts(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Versions<'_>) {
+    let done = &cluster.progress.done;
+    let is_restart = |step: &Step| matches!(step.as_change(), Some(Change::Restart { .. }));
+    let since_last_restart = &done[done.iter().rposition(is_restart).unwrap_or(0)..];
+    for Due { host, version } in due(cluster, cluster.nodes(), versions) {
+        let step = Step::Check {
+            target: host.target,
+            check: Check::Start {
+                version: version.to_owned(),
+                new_files: Vec::new(),
+            },
         };
-        is_wanted
-            && self.leader().is_some()
-            && self.restarts().all(|(target, _)| target.is_gateway())
+        if !since_last_restart.contains(&step) {
+            plan.step(step);
+        }
     }
+}
 
-    /// The targets that have yet to restart, each with its version.
-    fn due(&self, hosts: Vec<Host<'a>>, version: Option<&'a str>) -> Vec<(Host<'a>, &'a str)> {
-        let due = |host: Host<'a>| match version {
-            _ if self.has_restarted(host) => None,
-            _ if host.is_restart_due() => Some((host, version.or(host.version())?)),
-            Some(_) if host.version() == version && host.running_version() == version => None,
-            _ => Some((host, version.or(host.version())?)),
+/// Restarts the nodes that are due, one at a time and each only when it may stop.
+fn restart_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Versions<'_>) {
+    let health = &cluster.health;
+    let leader = health.leader().map(|leader| leader.host.target);
+    let mut nodes = due(cluster, cluster.nodes(), versions);
+    // False sorts first: the nodes that are down, then the unhealthy ones, and the leader last.
+    nodes.sort_by_cached_key(|&Due { host, .. }| {
+        let is_healthy = health.problems(&[host.target]).is_empty();
+        (
+            !health.is_down(host),
+            is_healthy,
+            Some(host.target) == leader,
+        )
+    });
+    let has_stopped_live_node = cluster.progress.restarts().any(|restart| !restart.was_down);
+
+    safety::reach_leader(cluster, plan);
+    for Due { host, version } in nodes {
+        let was_down = health.is_down(host);
+        // A node that was down may become healthy only with the others that are down.
+        if !was_down || has_stopped_live_node {
+            await_restarted_nodes(cluster, plan);
+        }
+        plan.gate(safety::may_stop(cluster, host));
+        link_fallback(cluster, plan, versions);
+        if Some(host.target) == leader {
+            plan.change(host, Change::Admin(leadership_transfer(cluster, host)));
+            plan.require_fresh_facts();
+        }
+        let version = version.to_owned();
+        plan.change(host, Change::Restart { version, was_down });
+    }
+    await_restarted_nodes(cluster, plan);
+}
+
+/// Restarts the gateways that are due, one at a time and each only when it may stop.
+fn restart_gateways(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Versions<'_>) {
+    for Due { host, version } in due(cluster, gateways::restart::in_order(cluster), versions) {
+        gateways::restart::await_turn(cluster, plan, host);
+        link_fallback(cluster, plan, versions);
+        gateways::restart::restart(plan, host, version);
+    }
+    gateways::restart::await_restarted(cluster, plan);
+}
+
+/// Points the nodes' `previous` links to the fallback of an upgrade. Call it only once a restart is certain, so that a
+/// refused upgrade leaves the rollback as it was.
+fn link_fallback(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Versions<'_>) {
+    let Some(fallback) = versions.fallback else {
+        return;
+    };
+    for host in cluster.nodes() {
+        if let Some(link) = host.link_change(PREVIOUS, layout::link_target(fallback)) {
+            plan.change(host, link);
+        }
+    }
+    plan.require_fresh_facts();
+}
+
+/// The command with which the leader gives up its leadership. A drain lets it choose its successor, so if the run cannot
+/// query every node, it names one that it can.
+fn leadership_transfer(cluster: &Cluster<'_>, leader: Host<'_>) -> Admin {
+    if cluster.progress.unreachable.is_empty() && !old_copy::has_old_inventory(cluster) {
+        return Admin::Drain;
+    }
+    let can_lead =
+        |other: &Host<'_>| other.index != leader.index && !cluster.health.is_down(*other);
+    match cluster.nodes().into_iter().find(can_lead) {
+        Some(successor) => Admin::TransferTo {
+            slot: successor.index,
+        },
+        None => Admin::Drain,
+    }
+}
+
+/// Waits until each node that this run has restarted is healthy, even one that is now skipped because it is lost.
+fn await_restarted_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
+    let goal = cluster.goal;
+    for restart in cluster.progress.restarts() {
+        if restart.target.is_gateway() {
+            continue;
+        }
+        let conclusion = format!(
+            "{} was restarted, but was not healthy within {} s; see journalctl -u ticketing on its host. {}",
+            goal.name(restart.target),
+            goal.healthy_timeout.as_secs(),
+            remedy_after_restart(goal)
+        );
+        let problems = cluster.health.problems(&[restart.target]);
+        plan.gate(require_none(problems, goal.healthy_timeout, conclusion));
+    }
+    plan.require_fresh_facts();
+}
+
+/// The advice for a node or a gateway that fails after its restart.
+pub(super) fn remedy_after_restart(goal: &Goal) -> &'static str {
+    match goal.operation {
+        Operation::Upgrade { .. } => "Fix the cause and rerun the command, or run make rollback",
+        Operation::Rollback => {
+            "Fix the cause and rerun the command, or install the newer binary again with make upgrade"
+        }
+        _ => "Fix the cause and rerun the command",
+    }
+}
+
+/// After an upgrade, removes each binary other than the new one and the fallback.
+fn remove_unused_binaries(
+    cluster: &Cluster<'_>,
+    plan: &mut PlanBuilder<'_>,
+    versions: Versions<'_>,
+) {
+    for host in cluster.active() {
+        // The other service on the host may have been skipped, and then still needs its binary.
+        let other_service = match host.target.is_gateway() {
+            true => Service::NODE,
+            false => Service::GATEWAY,
         };
-        hosts.into_iter().filter_map(due).collect()
-    }
-
-    /// Checks all remaining nodes before each restart, so that the run stops as early as it can.
-    fn check_starts(&mut self, version: Option<&'a str>) {
-        let is_restart = |step: &Step| matches!(step, Step::Change(_, Change::Restart { .. }));
-        let recent = self.progress.done.rsplit(is_restart).next();
-        for (node, version) in self.due(self.nodes(), version) {
-            let check = Step::Check(node.target, Check::Start(version.to_owned(), Vec::new()));
-            if !recent.unwrap_or_default().contains(&check) {
-                self.step(check);
+        let kept = [
+            versions.new,
+            versions.fallback,
+            host.linked_version(other_service.link),
+        ];
+        for version in host.versions.union(&host.machine.damaged_versions) {
+            if !kept.contains(&Some(version)) {
+                let version = version.clone();
+                plan.change(host, Change::RemoveBinary { version });
             }
         }
+        plan.require_fresh_facts();
     }
+}
 
-    fn roll_nodes(&mut self, version: Option<&'a str>, fallback: Option<&str>) {
-        let leader = self.leader().map(|(leader, _)| leader.target);
-        let mut due = self.due(self.nodes(), version);
-        due.sort_by_cached_key(|&(node, _)| {
-            let is_healthy = self.problems(&[node.target]).is_empty();
-            (!self.is_down(node), is_healthy, Some(node.target) == leader)
-        });
-
-        self.reach_leader();
-        for (node, version) in due {
-            let (version, was_down) = (version.to_owned(), self.is_down(node));
-            // A node that was down may become healthy only with the others that are down.
-            if !was_down || self.restarts().any(|(_, was_down)| !was_down) {
-                self.await_restarted_nodes();
-            }
-            self.gate(self.may_stop(node));
-            self.link_fallback(fallback);
-            if Some(node.target) == leader {
-                self.change(node, [Change::Admin(self.transfer_from(node))]);
-                self.observe();
-            }
-            self.change(node, [Change::Restart { version, was_down }]);
-        }
-        self.await_restarted_nodes();
+/// Says if the hosts need a deployment, because this command has not changed their files.
+fn advise(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
+    for line in serial::revoked::outdated_hosts(cluster) {
+        plan.advise(line);
     }
-
-    /// Waits until a restart is certain, so that a refused upgrade leaves the rollback as it was.
-    fn link_fallback(&mut self, fallback: Option<&str>) {
-        for host in self.nodes() {
-            self.change(
-                host,
-                fallback.and_then(|to| host.link(PREVIOUS, format!("versions/{to}"))),
-            );
-        }
-        self.observe();
+    // The differences from an old copy are those that it must not deploy.
+    if cluster.freshness == Freshness::Outdated {
+        return;
     }
-
-    fn transfer_from(&self, leader: Host<'_>) -> Admin {
-        let mut others = self.nodes().into_iter();
-        match others.find(|&other| other.index != leader.index && !self.is_down(other)) {
-            // A drain could choose a successor whose verdicts cannot be read.
-            Some(other) if !self.progress.unreachable.is_empty() => Admin::TransferTo(other.index),
-            _ => Admin::Drain,
-        }
-    }
-
-    /// This includes a node that its restart has lost, and that is therefore skipped.
-    fn await_restarted_nodes(&mut self) {
-        let timeout = self.goal.healthy_timeout;
-        for (target, _) in self.restarts().filter(|(target, _)| !target.is_gateway()) {
-            let (name, seconds) = (self.goal.name(target), timeout.as_secs());
-            let conclusion = format!(
-                "{name} was restarted, but was not healthy within {seconds} s; see journalctl -u \
-                 ticketing on its host. {}",
-                self.remedy_after_restart()
-            );
-            self.gate(require(self.problems(&[target]), timeout, conclusion));
-        }
-        self.observe();
-    }
-
-    /// The advice for a node or a gateway that fails after its restart.
-    pub(super) fn remedy_after_restart(&self) -> &'static str {
-        match self.goal.operation {
-            Operation::Upgrade(..) => "Fix the cause and rerun the command, or run make rollback",
-            Operation::Rollback => {
-                "Fix the cause and rerun the command, or install the newer binary again with make \
-                 upgrade"
-            }
-            _ => "Fix the cause and rerun the command",
-        }
-    }
-
-    fn remove_binaries(&mut self, kept: [Option<&str>; 2]) {
-        for host in self.active() {
-            // The other service on the host may have been skipped.
-            let mut services = [Service::NODE, Service::GATEWAY].into_iter();
-            let other = services.find(|&service| service != host.target.service());
-            let linked = other.and_then(|other| host.linked_version(other.link));
-            let mut unused = host.versions.clone();
-            unused.retain(|old| !kept.contains(&Some(old)) && linked != Some(old));
-            self.change(host, unused.into_iter().map(Change::RemoveBinary));
-            self.observe();
-        }
-    }
-
-    /// The most common target of the nodes' `previous` links. A reused host's may be missing or stale.
-    pub(super) fn previous_version(&self) -> Option<&'a str> {
-        let nodes = self.nodes().into_iter();
-        let all = nodes.filter_map(|host| host.facts.linked_version(PREVIOUS));
-        (all.clone()).max_by_key(|version| all.clone().filter(|other| other == version).count())
-    }
-
-    /// The last version other than `new` that all nodes ran, so a partial upgrade is never returned to.
-    fn fallback(&self, new: &str) -> Option<&'a str> {
-        let mut linked = self.nodes().into_iter().map(Host::version);
-        let first = linked.next()?;
-        let common = first.filter(|&version| version != new && linked.all(|other| other == first));
-        common.or_else(|| self.previous_version())
+    let is_stale_node =
+        |install: &Install<'_>| !install.host.file_changes(&install.files).is_empty();
+    let is_stale_gateway = |&host: &Host<'_>| {
+        let changes = gateways::install::changes(cluster, host, host.version().unwrap_or_default());
+        changes.is_ok_and(|changes| !changes.is_empty())
+    };
+    if Install::all(cluster, &cluster.goal.inventory)
+        .iter()
+        .any(is_stale_node)
+        || cluster.gateways().iter().any(is_stale_gateway)
+    {
+        let command = cluster.goal.make("deploy");
+        plan.advise(format!(
+            "the inventory, the state directory or this release has changes that the hosts lack; run {command}"
+        ));
     }
 }

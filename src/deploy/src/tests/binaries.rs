@@ -1,8 +1,8 @@
 //! Only a binary that the operator has supplied, now or earlier, runs on this machine or moves between hosts.
 
 use super::assert_contains;
-use super::model::Command::{Deploy, Replace, Rollback, Upgrade};
-use super::model::{Model, THREE};
+use super::model::Command::{Deploy, Replace, Restart, Rollback, Status, Upgrade};
+use super::model::{GATEWAYS, Model, THREE};
 use crate::goal::Supplied;
 use crate::layout::{PREVIOUS, Service, sha256};
 use crate::state::{CHECKSUMS_DIR, SERIALS_FILE};
@@ -30,10 +30,18 @@ impl Model {
     fn downloads(&self) -> Vec<&str> {
         let mut versions = Vec::new();
         for step in &self.steps {
-            if let Step::Check(_, Check::UseBinary(version, source))
-            | Step::Change(_, Change::CopyBinary(version, source)) = step
-                && let Source::Hosts { sha256, .. } = source
-            {
+            let (version, source) = match step {
+                Step::Check {
+                    check: Check::UseBinary { version, source },
+                    ..
+                } => (version, source),
+                Step::Change {
+                    change: Change::CopyBinary { version, source },
+                    ..
+                } => (version, source),
+                _ => continue,
+            };
+            if let Source::Hosts { sha256, .. } = source {
                 assert_eq!(*sha256, supplied(version, false).sha256);
                 versions.push(version.as_str());
             }
@@ -154,4 +162,62 @@ fn a_checksum_does_not_outdate_a_colleagues_copy() {
     model.succeed(Deploy);
     assert!(model.output.starts_with("nothing to change"));
     assert_eq!(model.state[SERIALS_FILE], copy[SERIALS_FILE]);
+}
+
+#[test]
+fn a_missing_or_damaged_binary_is_reinstalled() {
+    let upgraded = Model::upgraded(&format!("{THREE}{GATEWAYS}"));
+    for command in [Deploy, Restart, Upgrade("v2")] {
+        for (name, is_damaged, is_stopped) in [
+            ("a", true, false),
+            ("b", true, true),
+            ("b", false, false),
+            ("g", true, false),
+        ] {
+            let mut model = upgraded.clone();
+            match is_damaged {
+                true => model.host(name).damage_binary("v2"),
+                false => assert!(model.host(name).versions.remove("v2")),
+            }
+            if is_stopped {
+                model.stop(name);
+            }
+            assert_contains(
+                &model.fail(Status),
+                "its binary v2 is missing or damaged; run make deploy",
+            );
+            model.succeed(command);
+            assert_eq!(model.output.matches("copy the binary v2").count(), 1);
+            assert_eq!(model.output.contains("it is damaged"), is_damaged);
+            model.succeed(Status);
+        }
+    }
+}
+
+#[test]
+fn a_rollback_reinstalls_a_damaged_binary_and_an_upgrade_removes_one() {
+    let mut model = Model::upgraded(THREE);
+    model.host("b").damage_binary("v1");
+    let mut rolled_back = model.clone();
+    rolled_back.succeed(Rollback);
+    assert_eq!(rolled_back.downloads(), ["v1"]);
+    model.succeed(Upgrade("v3"));
+    assert!(model.hosts["b"].machine.damaged_versions.is_empty());
+}
+
+#[test]
+fn a_binary_that_cannot_be_reinstalled_stops_a_restart_but_no_revocation() {
+    let mut model = Model::upgraded(THREE);
+    for name in ["a", "b", "c"] {
+        model.host(name).damage_binary("v2");
+    }
+    model.assert_refuses(Restart, REQUEST);
+    model.add_credential("shop", &[]);
+    model.succeed(Deploy);
+    assert_contains(&model.output, "no host has an intact copy of the binary v2");
+    model.binary = Some("v3");
+    model.assert_refuses(Restart, "BINARY is v3, but the nodes run v2");
+    model.binary = Some("v2");
+    model.succeed(Restart);
+    model.succeed(Status);
 }

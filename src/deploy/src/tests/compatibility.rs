@@ -1,11 +1,13 @@
 //! An upgrade or a rollback between builds that cannot share a cluster or its data is refused before any stop.
 
+use ticketing_node::admin::health::Severity;
+
 use super::assert_contains;
 use super::model::Command::{Deploy, Rollback, Upgrade};
-use super::model::{BROKEN, GATEWAYS, Model, THREE};
+use super::model::{BROKEN, GATEWAYS, Model, THREE, problem};
 use crate::formats::{Formats, Supported};
 use crate::layout::{PREVIOUS, Service};
-use crate::ssh::local::Local;
+use crate::local::executable::Executable;
 
 const STOP_ALL: &str = "run systemctl stop ticketing on every host, and rerun this command";
 
@@ -142,8 +144,6 @@ fn a_node_that_lost_its_binary_gets_that_of_the_cluster() {
 
 #[test]
 fn of_the_binaries_without_the_formats_command_only_the_first_release_is_known() {
-    let dir = tempfile::tempdir().unwrap();
-    let local = Local::new(dir.path(), false).unwrap();
     for (version, command, is_known) in [
         ("0.1.0+87ee4872b539", "deploy", true),
         ("0.1.0", "deploy", true),
@@ -152,18 +152,11 @@ fn of_the_binaries_without_the_formats_command_only_the_first_release_is_known()
         ("0.2.0", "deploy", false),
     ] {
         let script = format!(
-            "case $1 in --version) echo ticketing {version} ;; {command}) echo usage ;; *) exit 2 ;; esac"
+            "#!/bin/sh\ncase $1 in --version) echo ticketing {version} ;; {command}) echo usage ;; *) exit 2 ;; esac"
         );
-        // A child writes the file, because a descriptor that another test's fork inherits would make it busy.
-        let mut bash = std::process::Command::new("bash");
-        bash.args([
-            "-c",
-            r#"printf '#!/bin/sh\n%s\n' "$0" > "$1" && chmod +x "$1""#,
-            &script,
-        ]);
-        assert!(bash.arg(&local.binary).status().unwrap().success());
+        let binary = Executable::load(script.as_bytes(), version).unwrap();
         let expected = is_known.then(Formats::of_first_release);
-        assert_eq!(local.formats(), expected, "{version} with {command}");
+        assert_eq!(binary.formats(), expected, "{version} with {command}");
     }
 }
 
@@ -178,7 +171,7 @@ fn a_broken_binary_does_not_block_the_rollback_from_it() {
 #[test]
 fn a_failed_rollback_does_not_advise_a_rollback() {
     let mut model = Model::upgraded(THREE);
-    model.raft.extra_verdicts = vec!["unhealthy 2 slot 2 is slow".to_owned()];
+    model.raft.extra_problems = vec![problem(2, Severity::Unhealthy, "is slow")];
     let output = model.fail(Rollback);
     assert_contains(&output, "install the newer binary again with make upgrade");
     assert!(!output.contains("make rollback"), "{output}");

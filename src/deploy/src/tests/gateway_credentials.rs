@@ -9,6 +9,7 @@ use super::model::Command::{Deploy, Rollback, Upgrade};
 use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, SLOTS, THREE};
 use crate::gateway_credentials::SECRET_FILE;
 use crate::layout::Service;
+use crate::state::SERIALS_FILE;
 use crate::step::{Change, Step};
 
 const NODES: [&str; 3] = ["a", "b", "c"];
@@ -27,12 +28,12 @@ fn unswitched() -> Model {
     for name in NODES {
         let host = model.host(name);
         host.remove("/etc/ticketing/credential-gateway-shop.token");
-        host.write(Service::NODE.private_file(("credentials.toml", &list)));
+        host.write(Service::NODE.private_file("credentials.toml", &list));
         host.start(Service::NODE, Duration::ZERO);
     }
     for name in GATEWAY_HOSTS {
         let host = model.host(name);
-        host.write(Service::GATEWAY.private_file(("client.token", &token)));
+        host.write(Service::GATEWAY.private_file("client.token", &token));
         host.start(Service::GATEWAY, Duration::ZERO);
     }
     model
@@ -93,7 +94,15 @@ fn an_upgrade_that_is_killed_at_any_step_keeps_the_rooms_served() {
     let mut whole = start.clone();
     whole.succeed(Upgrade("v2"));
     assert_switched(&whole);
-    let is_restart = |step: &&Step| matches!(step, Step::Change(_, Change::Restart { .. }));
+    let is_restart = |step: &&Step| {
+        matches!(
+            step,
+            Step::Change {
+                change: Change::Restart { .. },
+                ..
+            }
+        )
+    };
     assert_eq!(whole.steps.iter().filter(is_restart).count(), 5);
     for step in 0..whole.steps.len() {
         let mut model = start.clone();
@@ -178,4 +187,12 @@ fn a_name_that_is_taken_or_too_long_gets_another() {
     let model = Model::deployed(&format!("{THREE}{gateways}"));
     assert_eq!(credentials(&model, "b").problems(), [""; 0]);
     assert!(credential_of(&model, "g", "b").is_some());
+}
+
+#[test]
+fn an_old_copy_does_not_switch_the_gateways() {
+    let mut model = unswitched();
+    model.state.remove(SERIALS_FILE);
+    model.assert_refuses(Upgrade("v2"), "needs a current copy of the state directory");
+    assert!(!model.state.contains_key(SECRET_FILE));
 }

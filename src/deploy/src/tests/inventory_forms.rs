@@ -9,15 +9,23 @@ const OTHER_NODES: &str = "\nnode 10.0.0.2\nnode 10.0.0.3\n";
 
 fn parse(text: &str) -> Result<Inventory, String> {
     Inventory::parse(Path::new("/srv/prod"), &format!("{text}{OTHER_NODES}"))
+        .map_err(|error| error.to_string())
 }
 
 /// Everything that the first node, the gateways and the other entries stand for.
 fn meaning(inventory: &Inventory) -> String {
     let node = &inventory.nodes[0];
     let gateways = inventory.gateways.iter();
-    let gateways = gateways.map(|own| (&own.login, own.listeners(), &own.prefixes, &own.flags));
+    let gateways = gateways.map(|gateway| {
+        (
+            &gateway.login,
+            gateway.listeners(),
+            &gateway.prefixes,
+            &gateway.flags,
+        )
+    });
     format!(
-        "{} {} {:?} {:?} {:?} {}",
+        "{:?} {} {:?} {:?} {:?} {}",
         node.login,
         node.data,
         node.listeners(),
@@ -124,7 +132,9 @@ fn a_rewritten_inventory_parses_back_and_no_text_panics() {
     let mut rewritten = 0;
     for _ in 0..5_000 {
         let (old, new) = (format!("node {}", entry()), entry());
-        if let Ok(changed) = parse(&old).and_then(|inventory| inventory.with_node(0, &new)) {
+        if let Ok(inventory) = parse(&old)
+            && let Ok(changed) = inventory.with_node(0, &new)
+        {
             let again = Inventory::parse(&changed.path, &changed.text).expect(&changed.text);
             assert_eq!(meaning(&again), meaning(&changed), "{old:?} {new:?}");
             rewritten += 1;

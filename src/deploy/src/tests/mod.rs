@@ -5,16 +5,22 @@ mod binaries;
 mod compatibility;
 mod endpoints;
 mod gateway_credentials;
-mod inputs;
+mod host_script;
+mod inventory;
 mod inventory_forms;
+mod local;
 mod model;
-mod raft;
+mod old_copies;
+mod probes;
 mod releases;
 mod replacements;
 mod replies;
+mod requirements;
 mod rules;
 mod serials;
 mod simulation;
+
+const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
 
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {

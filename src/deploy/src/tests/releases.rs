@@ -9,18 +9,20 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use ticketing_raftlog::NodeId;
 
 use super::assert_contains;
 use super::binaries::supplied;
-use crate::Result;
-use crate::facts::{Config, Data, Facts, Machine, Process, Reply, Verdicts};
+use crate::facts::{
+    Config, Data, Facts, FileSystem, Machine, Peer, Process, Report, Response, Role, Signature,
+};
 use crate::gateway_credentials::SECRET_FILE;
 use crate::goal::{Goal, Operation, Target};
 use crate::inventory::Inventory;
-use crate::layout::{self, CLIENT_CONFIG, CONFIG, RECORD, STARTED_CONFIG, Service};
+use crate::layout::{self, CLIENT_CONFIG, CONFIG, HostFile, RECORD, STARTED_CONFIG, Service};
+use crate::local::state_dir::StateDir;
 use crate::plan::{self, Hosts, Item, Plan, Progress};
-use crate::ssh::local::Local;
-use crate::state::{CHECKSUMS_DIR, Files, REVOKED_FILE, SERIALS_FILE, State, is_token};
+use crate::state::{CHECKSUMS_DIR, Files, Placement, REVOKED_FILE, SERIALS_FILE, State, is_token};
 use crate::step::{Change, Check, Edit, Source, Step};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/fixtures");
@@ -43,7 +45,7 @@ fn the_state_directory_and_the_records_are_read_whole() {
         for node in &state.slots {
             let target = Target::Node(node.slot);
             let login = deployment.goal.login(target);
-            assert_eq!(state.placement(&node.dir).as_ref(), Some(login));
+            assert_eq!(state.placement(&node.dir), Some(Placement::of(login)));
             assert!(state.pending(node.slot).is_none());
             let facts = deployment.hosts[&target].as_ref().unwrap();
             assert_eq!(facts.origin(), Some(node.origin));
@@ -82,42 +84,21 @@ fn a_deployment_keeps_the_cluster() {
         let secret = deployment.files.entry(SECRET_FILE.to_owned());
         secret.or_insert(vec![b'0'; 64]);
         let plan = deployment.plan().unwrap();
-        assert_eq!(plan.incomplete, None);
+        assert!(plan.incomplete.is_none());
         // The goal has other shared files, and the gateways come last. So this shows that the plan is complete.
-        let unpacks = |item: &Item| matches!(item, Item::Step(Step::Change(_, Change::Unpack)));
+        let unpacks = |item: &Item| {
+            matches!(
+                item,
+                Item::Step(Step::Change {
+                    change: Change::Unpack,
+                    ..
+                })
+            )
+        };
         assert!(plan.items.iter().any(unpacks));
         for item in plan.items {
             let Item::Step(step) = item else { continue };
-            let is_harmless = match &step {
-                Step::Check(..) => true,
-                Step::Edit(Edit::Save(path, _)) => {
-                    path == SERIALS_FILE || path.starts_with(CHECKSUMS_DIR)
-                }
-                Step::Change(target, Change::Write(file)) if file.path == CONFIG => {
-                    let old = deployment.hosts[target].as_ref().unwrap().config.clone();
-                    let new = Config::parse(str::from_utf8(&file.bytes).unwrap());
-                    let essentials = |own: Config| {
-                        let addresses = [own.client, own.peer, own.admin];
-                        (own.origin, own.data_dir, addresses, own.tls)
-                    };
-                    old.map(essentials) == Some(essentials(new))
-                }
-                Step::Change(Target::Node(_), Change::Write(file)) if is_token(&file.path) => {
-                    let old = read(
-                        deployment.dir.path(),
-                        &format!("hosts/host-0.test{}", file.path),
-                    );
-                    file.bytes.starts_with(old.unwrap_or_default().as_bytes())
-                }
-                Step::Change(Target::Gateway(_), Change::Write(file)) if is_token(&file.path) => {
-                    file.path.ends_with("/client.token")
-                }
-                Step::Change(_, Change::Write(file)) => !layout::is_reloadable(&file.path),
-                Step::Change(target, Change::Restart { .. }) => target.is_gateway(),
-                Step::Change(_, Change::Unpack | Change::DaemonReload | Change::Reload) => true,
-                _ => false,
-            };
-            assert!(is_harmless, "{step:?}");
+            assert!(deployment.is_harmless(&step), "{step:?}");
         }
     }
 }
@@ -154,10 +135,13 @@ fn a_replacement_downloads_no_binary_without_a_checksum() {
         let plan = deployment.plan().unwrap();
         assert!(matches!(
             plan.items[..],
-            [Item::Step(Step::Check(
-                _,
-                Check::UseBinary(_, Source::Operator)
-            ))]
+            [Item::Step(Step::Check {
+                check: Check::UseBinary {
+                    source: Source::Operator,
+                    ..
+                },
+                ..
+            })]
         ));
 
         deployment.goal.binary = Some(supplied("newer", true));
@@ -166,6 +150,7 @@ fn a_replacement_downloads_no_binary_without_a_checksum() {
     }
 }
 
+/// The recorded deployment of each release.
 fn deployments() -> Vec<Deployment> {
     let paths = fs::read_dir(FIXTURES).unwrap();
     let mut archives = Vec::from_iter(paths.map(|entry| entry.unwrap().path()));
@@ -202,20 +187,67 @@ impl Deployment {
             (target, Ok(facts(&host, target.service())))
         }));
         let version = hosts[&Target::Node(0)].as_ref().unwrap().running_version();
-        goal.operation = Operation::Deploy(version.unwrap().to_owned());
+        goal.operation = Operation::Deploy {
+            version: version.unwrap().to_owned(),
+        };
         goal.binary = Some(supplied(version.unwrap(), false));
-        let local = Local::new(&goal.inventory.state_dir, false).unwrap();
+        let state_dir = StateDir {
+            path: goal.inventory.state_dir.clone(),
+        };
         Self {
-            files: local.read_state().unwrap(),
+            files: state_dir.read().unwrap(),
             dir,
             goal,
             hosts,
         }
     }
 
-    fn plan(&self) -> Result<Plan> {
-        let state = self.goal.parse_state(self.files.clone())?;
-        plan::plan(&self.goal, &state, &self.hosts, &Progress::default())
+    /// The first plan of a run, or the message of its refusal.
+    fn plan(&self) -> Result<Plan, String> {
+        let state = State::parse(self.files.clone()).unwrap();
+        let plan = plan::plan(&self.goal, &state, &self.hosts, &Progress::default());
+        match &plan.refusal {
+            Some(refusal) => Err(refusal.to_string()),
+            None => Ok(plan),
+        }
+    }
+
+    /// Whether a step keeps the nodes, their addresses and the secrets.
+    fn is_harmless(&self, step: &Step) -> bool {
+        match step {
+            Step::Check { .. } => true,
+            Step::Edit(Edit::Save { path, .. }) => {
+                path == SERIALS_FILE || path.starts_with(CHECKSUMS_DIR)
+            }
+            Step::Change { target, change } => match change {
+                Change::Write(file) => self.is_harmless_file(*target, file),
+                Change::Restart { .. } => target.is_gateway(),
+                Change::Unpack | Change::DaemonReload | Change::Reload => true,
+                _ => false,
+            },
+            _ => false,
+        }
+    }
+
+    /// A config must keep its essentials, and a node's token file may only grow. Of the other secrets, only a gateway's
+    /// token may change.
+    fn is_harmless_file(&self, target: Target, file: &HostFile) -> bool {
+        if file.path == CONFIG {
+            let old = self.hosts[&target].as_ref().unwrap().config.clone();
+            let new = Config::parse(str::from_utf8(&file.bytes).unwrap());
+            let essentials = |config: Config| {
+                let addresses = [config.client, config.peer, config.admin];
+                (config.origin, config.data_dir, addresses, config.tls)
+            };
+            old.map(essentials) == Some(essentials(new))
+        } else if !is_token(&file.path) {
+            !layout::is_reloadable(&file.path)
+        } else if target.is_gateway() {
+            file.path.ends_with("/client.token")
+        } else {
+            let old = read(self.dir.path(), &format!("hosts/host-0.test{}", file.path));
+            file.bytes.starts_with(old.unwrap_or_default().as_bytes())
+        }
     }
 }
 
@@ -226,11 +258,22 @@ fn facts(host: &Path, service: Service) -> Facts {
         let pairs = text.lines().filter_map(|line| line.split_once(' '));
         BTreeMap::from_iter(pairs.map(|(path, rest)| (path.to_owned(), rest.to_owned())))
     };
-    let (links, mut files) = (pairs("links"), pairs("modes"));
-    for (path, signature) in &mut files {
-        let sum = layout::sha256(read(host, path).unwrap().as_bytes());
-        *signature = format!("{sum} {signature}");
+    let links = pairs("links");
+    let mut files = BTreeMap::new();
+    for (path, mode_and_owner) in pairs("modes") {
+        let (mode, owner) = mode_and_owner.split_once(' ').unwrap();
+        let signature = Signature {
+            sha256: layout::sha256(read(host, &path).unwrap().as_bytes()),
+            mode: mode.to_owned(),
+            owner: owner.to_owned(),
+        };
+        files.insert(path, signature);
     }
+    let file_system = FileSystem {
+        name: "xfs".to_owned(),
+        is_ext4_or_xfs: true,
+        free_mib: u64::MAX,
+    };
     let version = links[service.link].replace("versions/", "");
     let unit = read(host, &service.unit_path()).unwrap();
     let command = unit.lines().find(|line| line.starts_with("ExecStart="));
@@ -243,9 +286,8 @@ fn facts(host: &Path, service: Service) -> Facts {
             has_systemd: true,
             has_io_uring: true,
             open_files: u64::MAX,
-            file_system: "xfs".to_owned(),
-            data_free_mib: u64::MAX,
-            binary_free_mib: u64::MAX,
+            data_file_system: file_system.clone(),
+            binary_file_system: file_system,
             command_path: "/usr/bin/ticketing".to_owned(),
             ..Machine::default()
         },
@@ -255,10 +297,10 @@ fn facts(host: &Path, service: Service) -> Facts {
         process: Some(Process {
             version: Some(version.clone()),
             args: args.clone(),
-            reply: match read(host, "verdicts") {
-                Some(text) => Ok(Reply::Node(Verdicts::parse(&text).unwrap())),
-                None => Ok(Reply::Gateway(Ok(()))),
-            },
+            response: Ok(match read(host, "verdicts") {
+                Some(verdicts) => Response::Node(report(&verdicts)),
+                None => Response::GatewayReady,
+            }),
         }),
         versions: [version].into(),
         links,
@@ -273,6 +315,34 @@ fn facts(host: &Path, service: Service) -> Facts {
     }
 }
 
+/// The report of a healthy node, from its recorded `ticketing status --verdicts`.
+fn report(verdicts: &str) -> Report {
+    let mut report = Report {
+        role: Role::Follower,
+        is_serving: false,
+        peers: Vec::new(),
+        problems: Vec::new(),
+        spare_slots: Vec::new(),
+    };
+    for line in verdicts.lines() {
+        match Vec::from_iter(line.split(' '))[..] {
+            ["self", _, "leader"] => report.role = Role::Leader,
+            ["self", _, "follower"] => {}
+            ["serving", _] => report.is_serving = true,
+            ["member", slot, id] => report.peers.push(Peer {
+                id: NodeId::parse(id).unwrap(),
+                slot: slot.parse().ok(),
+                is_connected: true,
+                last_error: None,
+            }),
+            ["spare", slot] => report.spare_slots.push(slot.parse().unwrap()),
+            _ => panic!("the node was not healthy: {line}"),
+        }
+    }
+    report
+}
+
+/// Reads a file by its absolute path on a host whose copy is in `root`.
 fn read(root: &Path, path: &str) -> Option<String> {
     fs::read_to_string(root.join(path.trim_start_matches('/'))).ok()
 }

@@ -69,7 +69,7 @@ fn a_voter_that_the_state_directory_does_not_list_keeps_its_host() {
 
     let backup = (restored.state.clone(), restored.inventory.clone());
     restored.succeed(Replace("1", "d"));
-    let serial = restored.parsed_state().serials().last().unwrap().0;
+    let serial = restored.parsed_state().serials().last().unwrap().number;
     (restored.state, restored.inventory) = backup;
     restored.fail(Restore(serial));
     restored.assert_refuses(Replace("2", "d"), "already has the node of slot 1");

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::model::Command::{Deploy, Restore, Upgrade};
 use super::model::{Model, THREE};
 use crate::facts::Record;
-use crate::inventory::Login;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, RECORD, Service, sha256};
+use crate::state::Placement;
 use crate::step::{Edit, Step};
 
 #[test]
@@ -36,14 +36,14 @@ fn a_hosts_record_cannot_redirect_a_login_or_name_a_directory() {
     let mut record: Record = serde_json::from_str(&model.hosts["a"].text(RECORD)).unwrap();
     record.serial = 9;
     for dir in ["slot-1", "client", "../outside"] {
-        let login = Login::parse("elsewhere 22 root").unwrap();
-        record.placements.insert(dir.to_owned(), login);
+        let placement = Placement::parse("elsewhere 22 root").unwrap();
+        record.placements.insert(dir.to_owned(), placement);
     }
     let json = serde_json::to_vec(&record).unwrap();
     model.host("a").write(HostFile::public(RECORD, json));
     model.succeed(Restore(9));
     for step in &model.steps {
-        if let Step::Edit(Edit::Save(path, bytes)) = step {
+        if let Step::Edit(Edit::Save { path, bytes }) = step {
             assert!(!bytes.starts_with(b"elsewhere"), "{path}");
         }
     }

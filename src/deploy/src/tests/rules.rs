@@ -1,9 +1,11 @@
 //! Single decisions of the planner, and what the operator reads.
 
+use ticketing_node::admin::health::{HealthProblem, Kind, Severity};
+
 use super::assert_contains;
 use super::model::Command::{self, Deploy, Replace, Restart, Rollback, Status, Upgrade};
-use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE};
-use crate::facts::{Data, Machine};
+use super::model::{BROKEN, Effect, Fault, GATEWAYS, Model, Span, THREE, problem};
+use crate::facts::Data;
 use crate::goal::Target;
 use crate::layout::{CONFIG, HostFile, PREVIOUS, SHARED_ARCHIVE, Service};
 use crate::step::{Change, Step};
@@ -11,6 +13,7 @@ use crate::step::{Change, Step};
 pub const CHANGES: [Command; 5] = [Deploy, Restart, Upgrade("v3"), Rollback, Replace("1", "d")];
 
 impl Model {
+    /// Runs a command that must be refused for this cause, and returns all its output.
     #[track_caller]
     pub fn assert_refuses(&mut self, command: Command, cause: &str) -> String {
         let output = self.fail(command);
@@ -23,26 +26,34 @@ impl Model {
     pub fn kill_after(&mut self, command: Command, step: &str) {
         let mut trial = self.clone();
         trial.succeed(command);
-        let is_last = |own: &Step| format!("{own:?}").contains(step);
+        let is_last = |found: &Step| format!("{found:?}").contains(step);
         let index = trial.steps.iter().position(is_last).unwrap();
         self.faults = vec![Fault::Kill(index, Effect::All)];
         self.fail(command);
     }
 
+    /// The targets that the last run restarted, in order.
     pub fn restarts(&self) -> Vec<Target> {
         let target = |step: &Step| match step {
-            Step::Change(target, Change::Restart { .. }) => Some(*target),
+            Step::Change {
+                target,
+                change: Change::Restart { .. },
+            } => Some(*target),
             _ => None,
         };
         self.steps.iter().filter_map(target).collect()
     }
 
+    /// The versions to which this link points on the hosts `a`, `b` and `c`, as in `v1 v1 -`.
     pub fn versions(&self, link: &str) -> String {
-        let linked =
-            ["a", "b", "c"].map(|host| self.hosts[host].links.get(link).map_or("-", |to| &to[9..]));
-        linked.join(" ")
+        let version_on = |host: &str| match self.hosts[host].links.get(link) {
+            Some(target) => target.trim_start_matches("versions/"),
+            None => "-",
+        };
+        ["a", "b", "c"].map(version_on).join(" ")
     }
 
+    /// A healthy cluster that runs `v2`, and ran `v1` before.
     pub fn upgraded(inventory: &str) -> Self {
         let mut model = Self::deployed(inventory);
         model.succeed(Upgrade("v2"));
@@ -87,12 +98,12 @@ fn an_edit_that_cannot_be_applied_is_refused_with_its_cause() {
         (
             "node b",
             "node d",
-            "was deployed to b (port 22), and this host does not have it",
+            "was deployed to b, and this host does not have it",
         ),
         (
             "node b",
             "node f",
-            "connection timed out\nslot 1 (f): the slot's node was deployed to b (port 22); check",
+            "connection timed out\nslot 1 (f): the slot's node was deployed to b; check",
         ),
         (
             "node a\nnode b",
@@ -151,16 +162,12 @@ fn a_host_under_another_name_is_recognized() {
 #[test]
 fn a_refused_upgrade_leaves_the_rollback_as_it_was() {
     let mut model = Model::upgraded(THREE);
-    model.raft.extra_verdicts = ["0", "1"]
-        .map(|slot| format!("unrestartable {slot} damaged"))
+    model.raft.extra_problems = [0, 1]
+        .map(|slot| problem(slot, Severity::Unrestartable, "is damaged"))
         .into();
-    model
-        .raft
-        .extra_verdicts
-        .push("unhealthy 0 damaged".to_owned());
     model.fail(Upgrade("v3"));
     assert_eq!(model.versions(PREVIOUS), "v1 v1 v1");
-    model.raft.extra_verdicts.clear();
+    model.raft.extra_problems.clear();
     model.succeed(Deploy);
     assert_contains(&model.output, "v1 was not installed; only make upgrade");
 }
@@ -238,19 +245,20 @@ fn a_node_that_cannot_be_queried_permits_no_restart_and_is_not_reported_as_down(
 #[test]
 fn a_restart_waits_for_the_others_unless_it_may_be_the_repair() {
     let mut model = Model::deployed(THREE);
-    model.raft.extra_verdicts = vec![
-        "unhealthy 2 slot 2 is slow".to_owned(),
-        "of-a-newer-release 0 text".to_owned(),
+    model.raft.extra_problems = vec![
+        problem(2, Severity::Unhealthy, "is slow"),
+        problem(0, Severity::Warning, "needs attention"),
     ];
     assert_contains(&model.fail(Restart), "slot 2 (c) is slow");
     assert_eq!(model.restarts(), [Target::Node(2)]);
-    model
-        .raft
-        .extra_verdicts
-        .push("unrestartable 2 slot 2 has damaged files".to_owned());
+    let damage = problem(2, Severity::Unrestartable, "has damaged files");
+    model.raft.extra_problems.push(damage);
     assert_contains(&model.fail(Restart), "it would not start again");
     assert_eq!(model.restarts(), []);
-    model.raft.extra_verdicts = vec!["differs 1 slot 1 has other settings".to_owned()];
+    model.raft.extra_problems = vec![HealthProblem {
+        kind: Kind::SettingsDiffer,
+        ..problem(1, Severity::Degraded, "has other settings")
+    }];
     assert_contains(&model.fail(Status), "slot 1 (b) has other settings");
     model.succeed(Restart);
 }
@@ -325,119 +333,14 @@ fn every_change_has_a_dry_run_that_names_its_steps() {
 }
 
 #[test]
-fn a_host_that_misses_a_requirement_is_refused() {
-    type Defect = fn(&mut Machine);
-    let cases: [(Defect, &str); 13] = [
-        (
-            |machine| machine.has_io_uring = false,
-            "io_uring is disabled",
-        ),
-        (
-            |machine| machine.has_systemd = false,
-            "systemd is not running",
-        ),
-        (
-            |machine| machine.open_files -= 1,
-            "open file limit is 16383",
-        ),
-        (
-            |machine| machine.file_system = "btrfs".to_owned(),
-            "is on btrfs",
-        ),
-        (|machine| machine.data_free_mib -= 1, "has only 2047 MiB"),
-        (
-            |machine| machine.binary_free_mib -= 1,
-            "/opt has only 255 MiB",
-        ),
-        (
-            |machine| machine.clock_skew_ms = 1001,
-            "clock differs from this machine's by 1001 ms",
-        ),
-        (|machine| machine.clock_skew_ms = -1001, "by -1001 ms"),
-        (
-            |machine| machine.taken_addresses.push("b:5225".parse().unwrap()),
-            "client address b:5225 is in use",
-        ),
-        (
-            |machine| machine.foreign_addresses.push("b:6225".parse().unwrap()),
-            "b:6225 is not an address of this host",
-        ),
-        (
-            |machine| machine.other_command = Some("/usr/local/bin/ticketing".to_owned()),
-            "would hide the deployed binary",
-        ),
-        (
-            |machine| machine.has_package = true,
-            "run apt-get purge ticketing",
-        ),
-        (
-            |machine| (machine.has_package, machine.single_nodes) = (true, vec![String::new()]),
-            "the single node has 1 room",
-        ),
-    ];
-    for (defect, cause) in cases {
-        let mut model = Model::new(THREE);
-        defect(&mut model.host("b").machine);
-        assert_eq!(model.assert_refuses(Deploy, cause).lines().count(), 2);
-        assert!(model.state.is_empty());
-    }
-}
-
-#[test]
-fn a_host_with_another_node_is_refused() {
-    let mut model = Model::deployed(THREE);
-    model.state.clear();
-    model.assert_refuses(Deploy, "there is no state directory prod.cluster");
-    let mut other = model.clone();
-    other.inventory = "node d\nnode e\nnode f".to_owned();
-    other.succeed(Deploy);
-    other.assert_refuses(Replace("1", "a"), "a node of another cluster");
-    model
-        .host("a")
-        .write(HostFile::public(CONFIG, "mode = 'single'"));
-    model.assert_refuses(Deploy, "a config that make deploy did not write");
-    model.assert_refuses(Restart, "no cluster in prod.cluster");
-    for text in ["", "{}", r#"{"node_ids": ["a", "b", "c"]"#] {
-        model.state.insert("cluster.json".to_owned(), text.into());
-        model.assert_refuses(Deploy, "has a damaged cluster.json");
-    }
-}
-
-#[test]
-fn a_lost_node_is_skipped_with_its_reason() {
-    let deployed = Model::deployed(THREE);
-    for (data, reason) in [
-        (None, "the data directory is missing"),
-        (Some(Data::Retired), "is retired"),
-        (Some(Data::NoIdentity), "has no identity file"),
-        (Some(Data::Damaged), "the data is damaged"),
-        (Some(Data::MemoryLost), "the log was in memory only"),
-    ] {
-        let mut model = deployed.clone();
-        let dirs = std::mem::take(&mut model.host("b").data);
-        model.host("b").data.extend(dirs.into_keys().zip(data));
-        model.add_credential("shop", &[]);
-        assert_contains(&model.fail(Status), reason);
-        let output = model.fail(Deploy);
-        assert_contains(&output, reason);
-        assert_contains(&output, "incomplete: skipped slot 1");
-        assert!(
-            model.hosts["c"].running["ticketing"]
-                .tokens
-                .contains_key("credential-shop.token")
-        );
-    }
-}
-
-#[test]
 fn secrets_are_written_before_the_config_and_need_no_restart() {
     let mut model = Model::deployed(THREE);
     model
         .host("a")
-        .write(Service::NODE.private_file(("mine.pem", b"")));
+        .write(Service::NODE.private_file("mine.pem", b""));
     model
         .host("a")
-        .write(Service::NODE.private_file(("old.token", b"older")));
+        .write(Service::NODE.private_file("old.token", b"older"));
     model
         .state
         .insert("slot-0/client-previous.token".to_owned(), b"old".to_vec());
@@ -662,7 +565,7 @@ fn an_upgrade_reports_the_files_and_the_gateways_that_it_leaves_behind() {
 #[test]
 fn an_unfinished_first_deployment_can_start_over_with_another_host() {
     let mut model = Model::new(THREE);
-    model.kill_after(Deploy, "Node(1), CommitData");
+    model.kill_after(Deploy, "Node(1), change: CommitData");
     model.edit_inventory("node b", "node d");
     model.assert_refuses(Deploy, "start over: delete the state directory");
 }

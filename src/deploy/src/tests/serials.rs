@@ -3,7 +3,6 @@
 use super::assert_contains;
 use super::model::Command::{Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
 use super::model::{Effect, Fault, GATEWAYS, Model, SLOTS, Span, THREE};
-use super::rules::CHANGES;
 use crate::goal::Target;
 use crate::layout::Service;
 
@@ -19,7 +18,7 @@ fn an_old_copy_is_refused_with_what_it_would_undo() {
     let current = std::mem::replace(&mut model.state, copy);
     // The host that a deployment skipped does not hide it.
     model.host("a").is_reachable = false;
-    for command in CHANGES.into_iter().chain([Restore(2)]) {
+    for command in [Deploy, Replace("1", "d"), Restore(2)] {
         let output = model.assert_refuses(command, "is older than");
         for part in [
             "revive the credential leaked",
@@ -192,8 +191,8 @@ fn the_status_fails_until_a_revocation_is_in_effect() {
     let mut gateway = start.clone();
     start.remove_credential("leaked");
     for step in [
-        "Node(2), Write(HostFile { path: \"/etc/ticketing/deployed",
-        "Node(1), Reload",
+        "Node(2), change: Write(HostFile { path: \"/etc/ticketing/deployed",
+        "Node(1), change: Reload",
     ] {
         let mut model = start.clone();
         model.kill_after(Deploy, step);

@@ -11,7 +11,7 @@ use crate::bug::{self, Bug};
 use crate::goal::Target;
 use crate::layout::Service;
 use crate::state::is_token;
-use crate::step::Step;
+use crate::step::{Change, Step};
 
 const FIVE: &str = "node a\nnode b\nnode c\nnode d\nnode e\n";
 
@@ -25,6 +25,7 @@ struct Scenario {
     version: &'static str,
 }
 
+/// A scenario in which the operator does nothing between the runs, and the nodes end with `v1`.
 const fn scenario(name: &'static str, setup: fn() -> Model, command: Command) -> Scenario {
     Scenario {
         name,
@@ -208,106 +209,108 @@ const SCENARIOS: [Scenario; 15] = [
     },
 ];
 
-/// Every fault that could hit a run with these steps and observations.
-fn faults(run: &Model) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    for (index, step) in run
-        .steps
-        .iter()
-        .enumerate()
-        .filter(|(_, step)| !matches!(step, Step::Check(..)))
-    {
-        let is_divisible = matches!(step, Step::Change(_, change) if format!("{change:?}").starts_with(['S', 'R']));
-        let effects = [Effect::None, Effect::All]
-            .into_iter()
-            .chain(is_divisible.then_some(Effect::Part));
-        faults.extend(effects.map(|effect| Fault::Kill(index, effect)));
-    }
-    let count = |kind| run.inventory.matches(kind).count();
+/// Every fault that could hit a run with the steps and the observations of `run`, one at a time.
+fn single_faults(run: &Model) -> Vec<Fault> {
+    let mut faults = kills(&run.steps);
+    let count = |kind: &str| run.inventory.matches(kind).count();
     let nodes = Vec::from_iter((0..count("node ")).map(Target::Node));
-    let gateways = (0..count("gateway ")).map(Target::Gateway);
-    let targets = Vec::from_iter(
-        nodes
-            .iter()
-            .copied()
-            .chain(gateways)
-            .chain([Target::OldNode]),
-    );
-    for at in 0..run.observations {
-        faults.push(Fault::Election(at));
-        faults.extend(nodes.iter().map(|&node| Fault::Crash(at, node)));
-        for (&target, span) in targets
-            .iter()
-            .flat_map(|target| [(target, Span::Once), (target, Span::Lasting)])
-        {
-            if target != Target::OldNode || run.output.contains("a new node") {
-                faults.extend([
-                    Fault::Probe(at, target, span),
-                    Fault::Query(at, target, span),
-                ]);
+    let mut targets = nodes.clone();
+    targets.extend((0..count("gateway ")).map(Target::Gateway));
+    if run.output.contains("a new node") {
+        targets.push(Target::OldNode);
+    }
+    for observation in 0..run.observations {
+        faults.push(Fault::Election(observation));
+        faults.extend(nodes.iter().map(|&node| Fault::Crash(observation, node)));
+        for &target in &targets {
+            for span in [Span::Once, Span::Lasting] {
+                faults.push(Fault::Probe(observation, target, span));
+                faults.push(Fault::Query(observation, target, span));
             }
         }
     }
     faults
 }
 
+/// A kill before and after each step that changes something, and in the middle of one that is not atomic.
+fn kills(steps: &[Step]) -> Vec<Fault> {
+    let mut faults = Vec::new();
+    for (index, step) in steps.iter().enumerate() {
+        if matches!(step, Step::Check { .. }) {
+            continue;
+        }
+        faults.push(Fault::Kill(index, Effect::None));
+        faults.push(Fault::Kill(index, Effect::All));
+        if matches!(
+            step.as_change(),
+            Some(Change::StageData(_) | Change::Restart { .. })
+        ) {
+            faults.push(Fault::Kill(index, Effect::Part));
+        }
+    }
+    faults
+}
+
+/// The sets of faults to try on a run like `clean`: each single fault, and the queries of three nodes failing together.
+fn fault_sets(clean: &Model) -> Vec<Vec<Fault>> {
+    let mut sets = Vec::from_iter(single_faults(clean).into_iter().map(|fault| vec![fault]));
+    for observation in 0..clean.observations {
+        let fails = |slot: usize| Fault::Query(observation, Target::Node(slot), Span::Lasting);
+        sets.push(vec![fails(0), fails(1), fails(2)]);
+    }
+    sets
+}
+
 impl Scenario {
-    /// Tries one in `stride` of the faults, and returns the first violation.
+    /// Runs the scenario without faults, and then with one in `stride` of the sets. Returns the first violation.
     fn explore(&self, stride: usize) -> Result<(), String> {
-        let attempt = |faults: &[Fault], run: &mut dyn FnMut()| {
-            catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-                let message = panic
-                    .downcast_ref::<String>()
-                    .map(String::as_str)
-                    .or(panic.downcast_ref().copied());
-                format!(
-                    "{} with {faults:?}: {}",
-                    self.name,
-                    message.unwrap_or_default()
-                )
-            })
-        };
-        let (mut start, mut clean) = (Model::default(), Model::default());
-        attempt(&[], &mut || {
-            start = (self.setup)();
-            clean = start.clone();
+        let (start, clean) = self.catch_violation(&[], || {
+            let start = (self.setup)();
+            let mut clean = start.clone();
             clean.succeed(self.command);
             self.check_end(&mut clean.clone());
+            (start, clean)
         })?;
-        let all = faults(&clean);
-        let together = (0..clean.observations).map(|at| {
-            Vec::from_iter((0..3).map(|slot| Fault::Query(at, Target::Node(slot), Span::Lasting)))
-        });
-        for faults in all
-            .into_iter()
-            .map(|fault| vec![fault])
-            .chain(together)
-            .step_by(stride)
-        {
-            attempt(&faults, &mut || {
-                let mut model = start.clone();
-                model.faults = faults.clone();
-                let result = model.run(self.command);
-                model.advance(Duration::from_secs(5));
-                (self.between)(&mut model, &start);
-                // Only `make deploy` starts a crashed node that has no other reason to restart.
-                if matches!(faults[0], Fault::Crash(..)) {
-                    let _ = model.run(if self.command == Rollback {
-                        Rollback
-                    } else {
-                        Deploy
-                    });
-                }
-                if result.is_err()
-                    || !matches!(self.command, Replace(..))
-                    || self.name.starts_with("abandoned")
-                {
-                    model.succeed(self.command);
-                }
-                self.check_end(&mut model);
-            })?;
+        for faults in fault_sets(&clean).into_iter().step_by(stride) {
+            self.catch_violation(&faults, || self.run_and_recover(&start, &faults))?;
         }
         Ok(())
+    }
+
+    /// Turns a panic of `run` into a message that names the scenario and the faults.
+    fn catch_violation<T>(&self, faults: &[Fault], run: impl FnOnce() -> T) -> Result<T, String> {
+        catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
+            let formatted = panic.downcast_ref::<String>().map(String::as_str);
+            let message = formatted
+                .or(panic.downcast_ref().copied())
+                .unwrap_or_default();
+            format!("{} with {faults:?}: {message}", self.name)
+        })
+    }
+
+    /// Runs the command with these faults, recovers as an operator would, and checks the result.
+    fn run_and_recover(&self, start: &Model, faults: &[Fault]) {
+        let mut model = start.clone();
+        model.faults = faults.to_vec();
+        let result = model.run(self.command);
+        model.advance(Duration::from_secs(5));
+        (self.between)(&mut model, start);
+        // Only `make deploy` starts a crashed node that has no other reason to restart.
+        if matches!(faults[0], Fault::Crash(..)) {
+            let _ = model.run(if self.command == Rollback {
+                Rollback
+            } else {
+                Deploy
+            });
+        }
+        // Repeating a finished replacement would begin another.
+        let is_finished_replacement = result.is_ok()
+            && matches!(self.command, Replace(..))
+            && !self.name.starts_with("abandoned");
+        if !is_finished_replacement {
+            model.succeed(self.command);
+        }
+        self.check_end(&mut model);
     }
 
     /// All nodes serve with the state directory's tokens, and the next deployment has nothing left to do.
@@ -352,6 +355,7 @@ impl Scenario {
     }
 }
 
+/// Explores the scenarios in parallel, each with one in `stride` of its sets of faults.
 fn explore_all(stride: usize) {
     let failures = thread::scope(|scope| {
         let start = |scenario: &'static Scenario| scope.spawn(move || scenario.explore(stride));
