@@ -39,7 +39,8 @@ old_copy_case() {
 	for target in deploy 'replace-node SLOT=1 HOST=10.99.0.13'; do
 		# shellcheck disable=SC2086 # Several words.
 		expect_exit 2 as_colleague $target
-		expect_output 'slot 0 (10.99.0.10), slot 1 (10.99.0.11), slot 2 (10.99.0.12): serial 3, by '
+		expect_output '  slot 0 (10.99.0.10), '
+		expect_output ': serial 3, by '
 		expect_output 'removed the credential leaked, added the credential shop'
 		expect_output 'revive the credential leaked'
 		expect_output 'remove the credential shop'

@@ -49,7 +49,7 @@ token_with "$TEST_DIR/leaked"
 for host in 0 3; do lose_disk "$host"; done
 "$BINARY" credential remove leaked --dir "$STATE"
 deploy 1
-expect_output 'incomplete: skipped slot 0 3'
+expect_output 'incomplete: skipped slot 0, slot 3'
 ! token_with "$TEST_DIR/leaked" || fail 'a revoked credential still works'
 
 begin_case 'a node that the majority needs is not replaced'
