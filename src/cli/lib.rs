@@ -28,6 +28,7 @@ mod room;
 mod serve;
 mod servers;
 mod status;
+mod table;
 
 use std::fmt::Display;
 use std::io::{self, Write};

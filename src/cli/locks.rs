@@ -10,6 +10,8 @@ use ticketing_node::limits::LOCKS_LISTED_MAX;
 use super::Failure;
 use super::admin::{Nodes, execute, leader_or_any};
 use super::output::Format;
+use crate::table;
+use crate::table::Column::{Left, Right};
 
 /// List held locks with their holders, leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
@@ -113,29 +115,28 @@ fn table(locks: &[LockStatus]) -> String {
     if locks.is_empty() {
         return "no lock is held\n".to_owned();
     }
-    let width = locks
-        .iter()
-        .map(|lock| escape(&lock.key).chars().count())
-        .max();
-    let width = width.unwrap_or(0).max("key".len());
-    let mut text = format!(
-        "{:<width$}  {:<9}  {:>17}  {:>9}  {:>10}  {:>7}  holder\n",
-        "key", "state", "token", "held", "lease left", "waiting"
-    );
-    for lock in locks {
-        let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1e3);
-        let token = lock.token.map_or("-".to_owned(), |token| token.to_string());
-        text += &format!(
-            "{:<width$}  {:<9}  {token:>17}  {:>9}  {:>10}  {:>7}  {}\n",
+    let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1e3);
+    let row = |lock: &LockStatus| {
+        [
             escape(&lock.key),
-            lock.state,
+            lock.state.clone(),
+            lock.token.map_or("-".to_owned(), |token| token.to_string()),
             seconds(lock.held_ms),
             seconds(lock.lease_left_ms),
-            lock.waiting,
-            holder(lock)
-        );
-    }
-    text
+            lock.waiting.to_string(),
+            holder(lock),
+        ]
+    };
+    let columns = [
+        Left("key"),
+        Left("state"),
+        Right("token"),
+        Right("held"),
+        Right("lease left"),
+        Right("waiting"),
+        Left("holder"),
+    ];
+    table::render(columns, &Vec::from_iter(locks.iter().map(row)))
 }
 
 fn holder(lock: &LockStatus) -> String {
@@ -211,8 +212,8 @@ mod tests {
         };
         assert_eq!(
             table(&[lock]),
-            "key        state                  token       held  lease left  waiting  holder\n\
-             seat/A-12  held        1883323119960065      1.2 s      28.8 s        3  -\n"
+            "key        state             token   held  lease left  waiting  holder\n\
+             seat/A-12  held   1883323119960065  1.2 s      28.8 s        3  -\n"
         );
     }
 }

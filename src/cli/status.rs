@@ -4,12 +4,14 @@ mod verdicts;
 
 use std::cmp::Reverse;
 
-use ticketing_node::admin::NodeStatus;
 use ticketing_node::admin::health::{Kind, Severity};
+use ticketing_node::admin::{MemberStatus, NodeStatus};
 
 use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
 use super::output::{Format, Output};
+use crate::table;
+use crate::table::Column::{Left, Right};
 
 /// Show each member's role, indexes, lag, version, address and problems, and the lock counts.
 ///
@@ -222,47 +224,49 @@ fn print_summary(status: &NodeStatus, waiting: u64) {
 }
 
 fn print_members(status: &NodeStatus) {
-    let versions = status.members.iter().filter_map(|it| it.version.as_ref());
-    let version_width = versions.map(String::len).fold("version".len(), usize::max);
-    outln!(
-        "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<version_width$}  address",
-        "slot",
-        "node id",
-        "role",
-        "term",
-        "committed",
-        "applied",
-        "synced",
-        "lag",
-        "last seen",
-        "version"
-    );
-    for member in &status.members {
-        outln!(
-            "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}  {:<version_width$}  {}",
-            or_dash(member.slot),
-            member.node_id,
-            member.role,
-            or_dash(member.term),
-            or_dash(member.commit_index),
-            or_dash(member.applied_index),
-            or_dash(member.synced_index),
-            or_dash(member.lag.or((member.role == "leader").then_some(0))),
-            match (member.is_self, member.last_contact_ms) {
-                (true, _) => "self".to_owned(),
-                (false, Some(ms)) => format!("{ms} ms"),
-                (false, None) if member.is_connected => "connected".to_owned(),
-                (false, None) => "offline".to_owned(),
-            },
-            member.version.as_deref().unwrap_or("-"),
-            member.address.as_deref().unwrap_or("-")
-        );
+    let columns = [
+        Left("slot"),
+        Left("node id"),
+        Left("role"),
+        Right("term"),
+        Right("committed"),
+        Right("applied"),
+        Right("synced"),
+        Right("lag"),
+        Right("last seen"),
+        Left("version"),
+        Left("address"),
+    ];
+    let rows = Vec::from_iter(status.members.iter().map(member_row));
+    for line in table::render(columns, &rows).lines() {
+        outln!("{line}");
     }
     for member in &status.members {
         if let Some(error) = &member.last_error {
             outln!("{} is unreachable at {error}", member.name());
         }
     }
+}
+
+fn member_row(member: &MemberStatus) -> [String; 11] {
+    [
+        or_dash(member.slot),
+        member.node_id.clone(),
+        member.role.clone(),
+        or_dash(member.term),
+        or_dash(member.commit_index),
+        or_dash(member.applied_index),
+        or_dash(member.synced_index),
+        or_dash(member.lag.or((member.role == "leader").then_some(0))),
+        match (member.is_self, member.last_contact_ms) {
+            (true, _) => "self".to_owned(),
+            (false, Some(ms)) => format!("{ms} ms"),
+            (false, None) if member.is_connected => "connected".to_owned(),
+            (false, None) => "offline".to_owned(),
+        },
+        or_dash(member.version.as_ref()),
+        or_dash(member.address.as_ref()),
+    ]
 }
 
 fn or_dash(value: Option<impl ToString>) -> String {

@@ -10,6 +10,8 @@ use ticketing_node::admin::{Rooms, unknown_room};
 
 use crate::admin::{Nodes, leader_or_any};
 use crate::output::Output;
+use crate::table;
+use crate::table::Column::{Left, Right};
 use crate::{Failure, write_stdout};
 
 pub(super) fn show(
@@ -61,34 +63,19 @@ fn table(rooms: &[RoomStatus]) -> String {
         return "there are no rooms; add one with `ticketing room create NAME --rate 600/min`\n"
             .to_owned();
     }
-    let head = [
-        "room",
-        "state",
-        "rate",
-        "session",
-        "waiting",
-        "absent",
-        "sessions",
-        "called/min",
-        "entered/min",
-        "wait",
+    let columns = [
+        Left("room"),
+        Left("state"),
+        Right("rate"),
+        Right("session"),
+        Right("waiting"),
+        Right("absent"),
+        Right("sessions"),
+        Right("called/min"),
+        Right("entered/min"),
+        Right("wait"),
     ];
-    let rows = Vec::from_iter(
-        [head.map(str::to_owned)]
-            .into_iter()
-            .chain(rooms.iter().map(row)),
-    );
-    let mut text = String::new();
-    for row in &rows {
-        let cells = row.iter().enumerate().map(|(column, cell)| {
-            let width = rows.iter().map(|it| it[column].len()).max().unwrap_or(0);
-            match column {
-                ..2 => format!("{cell:<width$}"),
-                _ => format!("{cell:>width$}"),
-            }
-        });
-        text += &(Vec::from_iter(cells).join("  ") + "\n");
-    }
+    let mut text = table::render(columns, &Vec::from_iter(rooms.iter().map(row)));
     for room in rooms {
         let refusals = room.refused.iter().flat_map(refusal_notes);
         for note in gateway_note(room)
