@@ -142,6 +142,8 @@ impl Ring {
         }
         drop(submission);
 
+        // `Relaxed` is enough, because the doorbell's `AcqRel` swaps order this store: a ring that the poll below
+        // misses comes after the poll's swap, and so its waker sees the flag.
         self.wake_up.is_waiting.store(true, Ordering::Relaxed);
         let rung = doorbell.poll_rung(&mut Context::from_waker(&self.waker));
         let is_idle = rung.is_pending() && self.queued.is_empty();
