@@ -58,7 +58,9 @@ expect_version "$NEXT"
 on_host "$TEST_DIR" 2 'ls /var/log/sudo-io/00' > /dev/null || fail 'sudo has logged no output'
 
 begin_case 'a binary is downloaded whole through sudo, and installed with uutils'
+on_host "$TEST_DIR" 3 'chmod 755 /var/lib/ticketing; touch /var/lib/ticketing/of-another-program'
 expect_exit 0 operate_from_laptop replace-node SLOT=0 HOST=10.99.0.13
+[[ $(on_host "$TEST_DIR" 3 'stat -c "%U %a" /var/lib/ticketing') == 'root 755' ]] || fail 'a shared directory was taken over'
 ! grep -E 'warning: .*(download|checksum)' "$TEST_DIR/output" || fail 'a download has failed'
 
 begin_case 'a missing or damaged binary is reported and reinstalled'

@@ -35,7 +35,7 @@ struct Run<'a, W> {
     world: &'a mut W,
     progress: Progress,
     hosts: Hosts,
-    /// Every step that was tried, whether or not it succeeded.
+    /// Every step that was tried, whether or not it succeeded, except for checks, which are meant to repeat.
     attempts: Vec<Step>,
     /// The warnings that were printed.
     warnings: BTreeSet<String>,
@@ -97,6 +97,10 @@ impl<W: World> Run<'_, W> {
         self.hosts.extend(self.world.observe(&targets));
         if let Some(error) = self.lost_lock() {
             return Err(Error::Interrupted(error));
+        }
+        let is_observable = |target: &Target| self.hosts[target].is_ok();
+        if targets.iter().all(is_observable) {
+            self.blocked_since.remove(&plan::unobservable_conclusion());
         }
         if is_first {
             targets.retain(|target| self.hosts[target].is_err());
@@ -193,7 +197,9 @@ impl<W: World> Run<'_, W> {
                 attempts,
             });
         }
-        self.attempts.push(step.clone());
+        if !matches!(step, Step::Check { .. }) {
+            self.attempts.push(step.clone());
+        }
         if let Err(error) = self.world.run(step) {
             return self.handle_failure(step, label, error);
         }

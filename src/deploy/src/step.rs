@@ -28,7 +28,7 @@ pub(crate) enum Edit {
     /// Creates a node for a slot from another node's config. It is unused until `slot-K.next` names it.
     AddNode {
         slot: usize,
-        model_config: String,
+        template_config: String,
     },
     /// Issues a certificate in a directory. The planner goes by the list of hosts, which is written last.
     Certify {

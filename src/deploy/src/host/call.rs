@@ -1,18 +1,17 @@
-//! The request of one session: a function of `host.sh`, with its arguments and any upload.
+//! A request: a function of `host.sh`, with its arguments and any upload.
 
 use std::fmt::Display;
 use std::time::Duration;
 
 use crate::layout::sha256;
 
-const SCRIPT: &str = include_str!("host.sh");
 /// The limit for a function that copies no large file and waits for no service.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// For a binary or a log segment, of about 64 MiB.
 pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Call<'a> {
-    function: &'static str,
+    pub(super) function: &'static str,
     args: Vec<String>,
     upload: &'a [u8],
     pub(super) timeout: Duration,
@@ -51,22 +50,11 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// The command for the host's login shell, which starts Bash with the script on stdin.
-    ///
-    /// It has only single quotes, no backslash and no `!`, so that sh, csh and fish agree on it. `-p` keeps Bash from
-    /// taking options and functions from the environment. The comparison fails if a login script has read from stdin.
-    pub(super) fn remote_command(&self) -> String {
-        let read = format!("read -r -N {} script", SCRIPT.len());
-        let run = r##"[[ $script == "# shellcheck"* ]] && eval "$script""##;
-        let function = self.function;
-        format!("bash --norc -p -c '{read} && {run}' ticketing-deploy {function}")
-    }
-
-    /// The bytes for the session's stdin. With an `owner`, the function runs only while that has the lock in `lock_dir`.
+    /// The bytes that `read_request` reads. With an `owner`, the function runs only while that has the lock in `lock_dir`.
     pub(super) fn request(&self, lock_dir: &str, owner: Option<&str>) -> Vec<u8> {
         let count = self.args.len().to_string();
-        let header = [lock_dir, owner.unwrap_or_default(), &count];
-        let mut request = SCRIPT.as_bytes().to_vec();
+        let header = [self.function, lock_dir, owner.unwrap_or_default(), &count];
+        let mut request = Vec::new();
         for word in header
             .into_iter()
             .chain(self.args.iter().map(String::as_str))

@@ -1,11 +1,12 @@
 //! The sessions of one host, which share one ssh connection, and the host's lock. `host.sh` describes the lock.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use super::HostError;
 use super::call::{Call, DEFAULT_TIMEOUT};
 use super::frames::Reply;
-use super::session::{Session, SshProcess};
+use super::session::{Session, SessionError, SshProcess};
 use super::ssh::{Sharing, Ssh};
 
 /// Release 0.1.0 uses the same directory and files, so the two exclude each other.
@@ -18,6 +19,8 @@ pub(crate) struct Connection {
     owner: Option<String>,
     /// The sessions that keep the connection and the lock.
     held: Vec<SshProcess>,
+    /// The session of the last call, if that succeeded. The next call reuses it, which saves a login and a sudo.
+    idle: Mutex<Option<Session>>,
 }
 
 /// The result of an attempt to take a host's lock.
@@ -37,6 +40,7 @@ impl Connection {
             lock_dir: lock_dir.to_owned(),
             owner: None,
             held: Vec::new(),
+            idle: Mutex::new(None),
         };
         connection.hold(Sharing::Opens, &Call::new("hold_connection"), "ready")?;
         Ok(connection)
@@ -66,14 +70,33 @@ impl Connection {
 
     /// Runs a function, and returns its reply whatever its exit code.
     pub fn run_unchecked(&self, call: &Call<'_>) -> Result<Reply, HostError> {
-        let mut session = self.start(Sharing::Joins, call)?;
-        let reply = session.read_until(&self.ssh, "exit", call.timeout)?;
+        let (session, reply) = self.exchange(call)?;
+        if reply.require_success().is_ok() {
+            *self.idle.lock().expect("no call panics") = Some(session);
+        }
         if reply.all("lock_lost").next().is_some() {
             let last_owner = reply.get("lock_lost");
             let last_owner = last_owner.filter(|found| Some(found) != self.owner.as_ref());
             return Err(HostError::LockLost { last_owner });
         }
         Ok(reply)
+    }
+
+    /// Sends a call to the idle session, or to a new one if there is none or it has ended, as after the operator's sleep.
+    fn exchange(&self, call: &Call<'_>) -> Result<(Session, Reply), HostError> {
+        let idle = self.idle.lock().expect("no call panics").take();
+        if let Some(mut session) = idle {
+            match session.exchange(self.request(call), "exit", call.timeout) {
+                Ok(reply) => return Ok((session, reply)),
+                Err(SessionError::NotStarted { .. }) => {}
+                Err(error) => return Err(self.explain(error, call)),
+            }
+        }
+        let mut session = Session::start(&self.ssh, Sharing::Joins, "steps")?;
+        match session.exchange(self.request(call), "exit", call.timeout) {
+            Ok(reply) => Ok((session, reply)),
+            Err(error) => Err(self.explain(error, call)),
+        }
     }
 
     /// Runs a function that stays until the connection is dropped. Returns its reply up to the frame `last`.
@@ -83,8 +106,9 @@ impl Connection {
         call: &Call<'_>,
         last: &'static str,
     ) -> Result<Reply, HostError> {
-        let mut session = self.start(sharing, call)?;
-        let reply = session.read_until(&self.ssh, last, call.timeout)?;
+        let mut session = Session::start(&self.ssh, sharing, call.function)?;
+        let reply = session.exchange(self.request(call), last, call.timeout);
+        let reply = reply.map_err(|error| self.explain(error, call))?;
         if reply.all(last).next().is_none() {
             reply.require_success()?;
             return Err(HostError::Malformed(last));
@@ -93,8 +117,18 @@ impl Connection {
         Ok(reply)
     }
 
-    fn start(&self, sharing: Sharing, call: &Call<'_>) -> Result<Session, HostError> {
-        let request = call.request(&self.lock_dir, self.owner.as_deref());
-        Session::start(&self.ssh, sharing, call, request)
+    fn request(&self, call: &Call<'_>) -> Vec<u8> {
+        call.request(&self.lock_dir, self.owner.as_deref())
+    }
+
+    /// Turns the failure of a call's session into an error for the operator.
+    fn explain(&self, error: SessionError, call: &Call<'_>) -> HostError {
+        match error {
+            SessionError::NotStarted { exit_code, output } => {
+                self.ssh.startup_error(exit_code, output)
+            }
+            SessionError::Truncated { output } => HostError::Truncated(output),
+            SessionError::Timeout => HostError::Timeout(call.timeout.as_secs()),
+        }
     }
 }

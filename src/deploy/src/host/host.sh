@@ -1,8 +1,9 @@
 # shellcheck shell=bash
-# Everything that the deployment runs on a host. It runs as root, in Bash 5, one function for each ssh session.
+# Everything that the deployment runs on a host. It runs as root, in Bash 5.
 #
-# The request arrives on stdin, so no login shell parses it: this script, then the words that `main` reads, each ended
-# by a zero byte, then any upload. The reply is a series of frames on stdout; see frames.rs.
+# An ssh session gets this script on stdin, and then requests, so no login shell parses either. A request is the words
+# that `read_request` reads, each ended by a zero byte, and then any upload. An empty word between requests is a
+# heartbeat. A reply is a series of frames on stdout; see frames.rs.
 #
 # It needs util-linux, systemd and either GNU's coreutils or uutils. Those two disagree on `date +%3N` and `stat %N`,
 # and uutils' `sync FILE` flushes every disk unless it has `--data`.
@@ -14,29 +15,49 @@ readonly REQUEST=3 REPLY_TO=4
 
 # The request and the reply
 
-# main FUNCTION
+# Serves requests until one fails, because that may have left its upload unread.
 main() {
-	local lock_dir owner count argument arguments=() errors code
+	local function lock_dir owner arguments exit_code=0
 	reset_environment
 	exec 3<&0 4>&1
-	read_word lock_dir && read_word owner && read_word count || exit
+	while ((exit_code == 0)); do
+		read_request || exit
+		# In a condition, this call would lose the effect of `set -e`.
+		run_request
+	done
+	# While sudo logs a command's output, it drops the part that it has not passed on when the command exits.
+	await_operator
+}
+
+# Sets the caller's `function`, `lock_dir`, `owner` and `arguments`. Fails once the session is over.
+read_request() {
+	local count argument
+	function='' arguments=()
+	until [[ -n $function ]]; do
+		read_word function || return
+	done
+	read_word lock_dir && read_word owner && read_word count || return
 	while ((${#arguments[@]} < count)); do
-		read_word argument || exit
+		read_word argument || return
 		arguments+=("$argument")
 	done
+}
+
+# Runs the request's function, which stops at its first failure, and sends its stderr and its exit code. Also sets
+# the caller's `exit_code`.
+run_request() {
+	local errors
 	send started ''
 	errors=$(
 		exec 2>&1 > /dev/null < /dev/null
 		set -euo pipefail
 		shopt -s inherit_errexit nullglob
 		[[ -z $owner ]] || require_lock "$lock_dir" "$owner"
-		"$1" "${arguments[@]}"
+		"$function" "${arguments[@]}"
 	)
-	code=$?
+	exit_code=$?
 	send stderr "$errors"
-	send exit "$code"
-	# While sudo logs a command's output, it drops the part that it has not passed on when the command exits.
-	await_operator
+	send exit "$exit_code"
 }
 
 # The login's variables could change the output of any command, or give `ticketing` another token.
@@ -50,14 +71,14 @@ reset_environment() {
 	cd / || exit
 }
 
-# read_word VARIABLE
+# read_word VARIABLE: fails if the operator has ended the session, or has sent nothing for the length of a lease.
 read_word() {
-	IFS= read -r -d '' -u "$REQUEST" "$1"
+	IFS= read -r -d '' -t "$LEASE_S" -u "$REQUEST" "$1"
 }
 
 # Returns once the operator has ended the session, or its heartbeats have stopped.
 await_operator() {
-	while read -r -t "$LEASE_S" -u "$REQUEST"; do :; done
+	while read_word _; do :; done
 }
 
 # send NAME TEXT
@@ -140,35 +161,41 @@ hold_connection() {
 # hold_lock DIR OWNER WAIT_S: sends the lock's owner afterwards. That is empty if an earlier owner is still in its last
 # step after WAIT_S seconds.
 hold_lock() {
-	local dir=$1 owner=$2 wait_s=$3
+	local dir=$1 owner=$2 wait_s=$3 lease_fd step_fd
 	[[ -d $dir ]] || (umask 077 && mkdir -p "$dir")
-	exec 7>> "$dir/owner" 8>> "$dir/lease" 9>> "$dir/step"
+	: >> "$dir/owner"
+	exec {lease_fd}>> "$dir/lease" {step_fd}>> "$dir/step"
 	# A node and a gateway can share a host. The short wait lets the last holder notice that its run is over.
-	if [[ $(< "$dir/owner") != "$owner" ]] && flock -w 2 8; then
+	if [[ $(< "$dir/owner") != "$owner" ]] && flock -w 2 "$lease_fd"; then
 		: > "$dir/owner"
-		if flock -w "$wait_s" 9; then
+		if flock -w "$wait_s" "$step_fd"; then
 			printf '%s\n' "$owner" > "$dir/owner"
 		fi
 	fi
-	exec 7>&- 9>&-
+	exec {step_fd}>&-
 	send owner "$(< "$dir/owner")"
 	[[ $(< "$dir/owner") != "$owner" ]] || await_operator
 }
 
 # require_lock DIR OWNER: keeps the owner from changing until this shell exits, or else sends the last owner and exits.
 require_lock() {
-	local dir=$1 owner=$2 last_owner=''
+	local dir=$1 owner=$2 last_owner='' step_fd
 	# A reboot has emptied the directory otherwise.
 	if [[ -e $dir/owner ]]; then
-		exec 9>> "$dir/step"
-		flock -s 9
+		exec {step_fd}>> "$dir/step"
+		flock -s "$step_fd"
 		last_owner=$(< "$dir/owner")
-		if [[ $last_owner == "$owner" ]] && ! flock -s -n "$dir/lease" true; then
+		if [[ $last_owner == "$owner" ]] && is_lease_held "$dir"; then
 			return
 		fi
 	fi
 	send lock_lost "$last_owner"
 	exit 1
+}
+
+# is_lease_held DIR
+is_lease_held() {
+	! flock -s -n 0 < "$1/lease"
 }
 
 # Probes. They only read, and leave all interpretation to probe/*.rs.
@@ -418,12 +445,26 @@ set_link() {
 	mv -T "$1.new" "$1"
 }
 
-# create_staging_directory PATH SUBDIRECTORY...: replaces any partial upload.
+# create_staging_directory PATH SUBDIRECTORY...: replaces any partial upload. A parent that has other programs' files,
+# such as /srv, keeps its owner and its mode.
 create_staging_directory() {
-	local parent=${1%/*}
+	local parent=${1%/*} dirs=("$@")
 	rm -rf "$1"
-	install -d -o ticketing -g ticketing -m 700 "$parent" "$@"
+	has_foreign_files "$parent" || dirs=("$parent" "$@")
+	install -d -o ticketing -g ticketing -m 700 "${dirs[@]}"
 	sync --data "$parent" "$@"
+}
+
+# has_foreign_files DIR: whether it has anything but nodes' data directories.
+has_foreign_files() {
+	local path
+	for path in "$1"/* "$1"/.[!.]*; do
+		case ${path##*/} in
+		node-* | incoming-node-* | lost+found) ;;
+		*) return 0 ;;
+		esac
+	done
+	return 1
 }
 
 # commit_data STAGING_DIR DATA_DIR
@@ -479,4 +520,4 @@ retire_service() {
 	systemctl disable --now --quiet "$1.service"
 }
 
-main "$@"
+main

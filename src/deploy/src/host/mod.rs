@@ -5,7 +5,7 @@
 //! | `ssh.rs` | the command line of `ssh` for a login |
 //! | `call.rs` | the request |
 //! | `frames.rs` | the reply |
-//! | `session.rs` | one `ssh` process |
+//! | `session.rs` | one `ssh` process, which serves requests |
 //! | `connection.rs` | the sessions of one host, and its lock |
 //! | `probe` | turns the replies of the probes into facts |
 

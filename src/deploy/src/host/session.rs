@@ -1,4 +1,4 @@
-//! One `ssh` process, which runs one function of `host.sh`.
+//! One `ssh` process, which runs `host.sh` and passes requests to it.
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Read, Write as _};
@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::HostError;
-use super::call::Call;
 use super::frames::{self, Piece, Reply};
 use super::ssh::{Sharing, Ssh};
 
+const SCRIPT: &str = include_str!("host.sh");
 /// `LEASE_S` in `host.sh` allows for several missed heartbeats.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// An error quotes this many of the last lines of each output. The warning about a changed host key has many.
@@ -30,8 +30,21 @@ pub(super) struct Session {
 /// Dropping it ends the process, and with that the session on the host.
 pub(super) struct SshProcess {
     child: Child,
-    /// The heartbeats go on as long as this exists.
-    _heartbeats: Sender<()>,
+    /// The bytes for its stdin. While there are none, it gets heartbeats.
+    input: Sender<Vec<u8>>,
+}
+
+/// Why a request has no complete reply. Each `output` has the last lines of noise and of stderr.
+pub(super) enum SessionError {
+    /// The session ended before the script had begun with the request.
+    NotStarted {
+        exit_code: Option<i32>,
+        output: String,
+    },
+    Truncated {
+        output: String,
+    },
+    Timeout,
 }
 
 enum Event {
@@ -46,14 +59,9 @@ enum Event {
 struct LastLines(VecDeque<String>);
 
 impl Session {
-    /// Starts `ssh`, and sends it `request`.
-    pub fn start(
-        ssh: &Ssh,
-        sharing: Sharing,
-        call: &Call<'_>,
-        request: Vec<u8>,
-    ) -> Result<Self, HostError> {
-        let mut command = ssh.command(sharing, &call.remote_command());
+    /// Starts `ssh`, and sends it the script. `label` ends the command line, which `ps` and sudo's log show.
+    pub fn start(ssh: &Ssh, sharing: Sharing, label: &str) -> Result<Self, HostError> {
+        let mut command = ssh.command(sharing, &remote_command(label));
         command.stdin(Stdio::piped());
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         let spawned = command.spawn();
@@ -62,30 +70,30 @@ impl Session {
         let stdout = child.stdout.take().expect("stdout is piped");
         let stderr = child.stderr.take().expect("stderr is piped");
 
-        let (heartbeats, is_dropped) = mpsc::channel();
-        thread::spawn(move || write_request(stdin, request, &is_dropped));
+        let (input, requests) = mpsc::channel();
+        thread::spawn(move || write_input(stdin, &requests));
         let (reply_sender, events) = mpsc::sync_channel(1024);
         let stderr_sender = reply_sender.clone();
         thread::spawn(move || forward_reply(stdout, &reply_sender));
         thread::spawn(move || forward_stderr(stderr, &stderr_sender));
         Ok(Self {
-            process: SshProcess {
-                child,
-                _heartbeats: heartbeats,
-            },
+            process: SshProcess { child, input },
             events,
             noise: LastLines::default(),
             stderr: LastLines::default(),
         })
     }
 
-    /// Collects the frames up to the one named `last`, or up to `exit` if the function ends before it.
-    pub fn read_until(
+    /// Sends a request, and collects the frames of its reply up to the one named `last`, or up to `exit` if the function
+    /// ends before it.
+    pub fn exchange(
         &mut self,
-        ssh: &Ssh,
+        request: Vec<u8>,
         last: &str,
         timeout: Duration,
-    ) -> Result<Reply, HostError> {
+    ) -> Result<Reply, SessionError> {
+        // If the writer has ended, so has the output, which says why.
+        let _ = self.process.input.send(request);
         let deadline = Instant::now() + timeout;
         let mut reply = Reply::default();
         loop {
@@ -101,14 +109,15 @@ impl Session {
                 Ok(Event::Stderr(line)) => self.stderr.push(line),
                 Ok(Event::StdoutEnd) | Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
-                    return Err(HostError::Timeout(timeout.as_secs()));
+                    return Err(SessionError::Timeout);
                 }
             }
         }
         let exit_code = self.await_exit();
+        let output = self.last_output();
         match reply.0.is_empty() {
-            true => Err(ssh.startup_error(exit_code, self.last_output())),
-            false => Err(HostError::Truncated(self.last_output())),
+            true => Err(SessionError::NotStarted { exit_code, output }),
+            false => Err(SessionError::Truncated { output }),
         }
     }
 
@@ -165,18 +174,26 @@ impl Drop for SshProcess {
     }
 }
 
-/// Writes the request, and then heartbeats until the session is dropped. The reader reports why a write has failed.
-fn write_request(
-    mut stdin: ChildStdin,
-    request: Vec<u8>,
-    is_dropped: &Receiver<()>,
-) -> io::Result<()> {
-    stdin.write_all(&request)?;
-    drop(request);
-    while is_dropped.recv_timeout(HEARTBEAT_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        stdin.write_all(b"\n")?;
+/// The command for the host's login shell, which starts Bash with the script on stdin.
+///
+/// It has only single quotes, no backslash and no `!`, so that sh, csh and fish agree on it. `-p` keeps Bash from taking
+/// options and functions from the environment. The comparison fails if a login script has read from stdin.
+fn remote_command(label: &str) -> String {
+    let read = format!("read -r -N {} script", SCRIPT.len());
+    let run = r##"[[ $script == "# shellcheck"* ]] && eval "$script""##;
+    format!("bash --norc -p -c '{read} && {run}' ticketing-deploy {label}")
+}
+
+/// Writes the script, and then each request or else a heartbeat, until the session is dropped.
+fn write_input(mut stdin: ChildStdin, requests: &Receiver<Vec<u8>>) -> io::Result<()> {
+    stdin.write_all(SCRIPT.as_bytes())?;
+    loop {
+        match requests.recv_timeout(HEARTBEAT_INTERVAL) {
+            Ok(request) => stdin.write_all(&request)?,
+            Err(RecvTimeoutError::Timeout) => stdin.write_all(&[0])?,
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
     }
-    Ok(())
 }
 
 /// Passes on the frames and the noise of stdout, and then its end.

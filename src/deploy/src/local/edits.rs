@@ -23,10 +23,13 @@ pub(crate) fn apply(
     let ticketing = || binary.expect("the operation has a binary").command();
     match edit {
         Edit::CreateCluster => create_cluster(ticketing(), state_dir, inventory),
-        Edit::AddNode { slot, model_config } => {
+        Edit::AddNode {
+            slot,
+            template_config,
+        } => {
             let node = &inventory.nodes[*slot];
             let mut command = ticketing();
-            command.args(["cluster", "add-node", "--from", model_config]);
+            command.args(["cluster", "add-node", "--from", template_config]);
             command.args(["--slot", &slot.to_string()]);
             command.args(["--host", &node.peer.host.to_string()]);
             command.args(["--peer-port", &node.peer.port.to_string()]);

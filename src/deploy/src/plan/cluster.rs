@@ -60,7 +60,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// The nodes, and then the gateways, that have facts and are neither skipped nor in the slot being replaced.
-    pub fn active(&self) -> Vec<Host<'a>> {
+    pub fn active_hosts(&self) -> Vec<Host<'a>> {
         let mut hosts = Host::all(self.goal, self.hosts);
         hosts.retain(|host| !self.skipped.contains(&host.target));
         hosts.retain(|host| {
@@ -69,16 +69,16 @@ impl<'a> Cluster<'a> {
         hosts
     }
 
-    /// The [active](Self::active) nodes.
-    pub fn nodes(&self) -> Vec<Host<'a>> {
-        let mut hosts = self.active();
+    /// The [active](Self::active_hosts) nodes.
+    pub fn active_nodes(&self) -> Vec<Host<'a>> {
+        let mut hosts = self.active_hosts();
         hosts.retain(|host| !host.target.is_gateway());
         hosts
     }
 
-    /// The [active](Self::active) gateways.
-    pub fn gateways(&self) -> Vec<Host<'a>> {
-        let mut hosts = self.active();
+    /// The [active](Self::active_hosts) gateways.
+    pub fn active_gateways(&self) -> Vec<Host<'a>> {
+        let mut hosts = self.active_hosts();
         hosts.retain(|host| host.target.is_gateway());
         hosts
     }

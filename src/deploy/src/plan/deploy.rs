@@ -17,13 +17,13 @@ pub(super) fn plan(
     plan: &mut PlanBuilder<'_>,
     version: &str,
 ) -> Result<(), Refusal> {
-    for host in cluster.nodes() {
+    for host in cluster.active_nodes() {
         requirements::check_single_nodes(cluster, plan, host);
     }
     if plan.has_steps() {
         return Ok(());
     }
-    let mut refusals = requirements::unmet(cluster, &cluster.active());
+    let mut refusals = requirements::unmet(cluster, &cluster.active_hosts());
     refusals.extend(edits::unsafe_edits(cluster));
     Refusal::if_any(refusals)?;
     complete_state_dir(cluster, plan)?;
@@ -46,7 +46,7 @@ fn complete_state_dir(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) -> Resu
     endpoints::require_consent(cluster, plan)?;
     serial::revoked::refuse_revived_tokens(goal, state)?;
     install::check_same_tokens(state, &Vec::from_iter(&state.slots))?;
-    for host in cluster.nodes() {
+    for host in cluster.active_nodes() {
         certificates::certify_node(cluster, plan, &state.slots[host.index], host);
     }
     clients::update(&goal.inventory, state, plan, &state.slots[0])?;
@@ -88,15 +88,15 @@ fn install_on_hosts(
     install::start(cluster, plan, &installs, node_version);
     safety::reach_leader(cluster, plan);
     gateways::install::update(cluster, plan, installs[0].host.version().unwrap_or(version))?;
-    serial::record::bring_up_to_date(cluster, plan);
-    plan.gate(cluster.health.are_healthy(&cluster.active()));
+    serial::record::spread_last_serial(cluster, plan);
+    plan.gate(cluster.health.are_healthy(&cluster.active_hosts()));
     Ok(())
 }
 
 /// The binary for a node that has none: that of another node, preferably a serving one. The operator's may be unable to
 /// share a cluster with them.
 fn cluster_version<'a>(cluster: &Cluster<'a>) -> Option<&'a str> {
-    let mut nodes = cluster.nodes();
+    let mut nodes = cluster.active_nodes();
     // Without the node's data, a host's binary is another node's.
     nodes.retain(|&host| {
         data::has_slots_data(cluster, host) && binaries::lacking_version(host).is_none()
@@ -121,7 +121,8 @@ fn advise(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, version: &str) {
         plan.advise(advice);
     }
     install::advise_restart(cluster, plan);
-    let versions = BTreeSet::from_iter(cluster.active().into_iter().filter_map(Host::version));
+    let versions =
+        BTreeSet::from_iter(cluster.active_hosts().into_iter().filter_map(Host::version));
     if versions.len() > 1 {
         plan.advise("the hosts have different binaries; run make upgrade or make rollback".into());
     } else if !versions.contains(version) {

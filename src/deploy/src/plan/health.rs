@@ -33,6 +33,16 @@ pub(super) enum Status {
     Unknown(String),
 }
 
+/// A node's connection to the leader, as the leader sees it.
+#[derive(PartialEq)]
+enum Link {
+    Up,
+    /// Also for a node that is no member, such as a replaced one.
+    Down,
+    /// The leader is unknown, or the host has no node.
+    Unknown,
+}
+
 #[derive(Clone, Copy)]
 pub(super) struct Leader<'a> {
     pub host: Host<'a>,
@@ -68,20 +78,21 @@ impl<'a> Health<'a> {
         let Some(process) = &host.process else {
             return self.status_without_process(host);
         };
-        match self.is_connected_to_leader(host) {
-            Some(false) => Status::Down("is not connected to the leader".into()),
-            Some(true) if process.response.is_ok() => Status::Serving,
-            None if self.is_outage() && host.config.is_some() => {
+        match self.link_to_leader(host) {
+            Link::Down => Status::Down("is not connected to the leader".into()),
+            Link::Up if process.response.is_ok() => Status::Serving,
+            Link::Unknown if self.is_outage() && host.config.is_some() => {
                 Status::Down("is not responding".into())
             }
-            _ => status_by_response(host, process),
+            Link::Up | Link::Unknown => status_by_response(host, process),
         }
     }
 
+    /// A target without a process is down, unless the leader is connected to its node all the same.
     fn status_without_process(&self, host: Host<'_>) -> Status {
         if host.target.is_gateway() {
             Status::Down("is not ready: it is not running".into())
-        } else if self.is_connected_to_leader(host) == Some(true) {
+        } else if self.link_to_leader(host) == Link::Up {
             Status::Unknown(
                 "is stopped, but the leader is connected to it; look for a copy of the host".into(),
             )
@@ -90,11 +101,14 @@ impl<'a> Health<'a> {
         }
     }
 
-    /// Returns `None` if the leader is unknown or the host has no node. One that is no member counts as disconnected.
-    fn is_connected_to_leader(&self, host: Host<'_>) -> Option<bool> {
-        let node_id = host.live_origin()?.node_id;
-        let peer = self.leader()?.report.peer(node_id);
-        Some(peer.is_some_and(|peer| peer.is_connected))
+    fn link_to_leader(&self, host: Host<'_>) -> Link {
+        let (Some(origin), Some(leader)) = (host.live_origin(), self.leader()) else {
+            return Link::Unknown;
+        };
+        match leader.report.peer(origin.node_id) {
+            Some(peer) if peer.is_connected => Link::Up,
+            _ => Link::Down,
+        }
     }
 
     /// Whether the cluster has been without a leader for too long for an election to explain it.
@@ -145,7 +159,7 @@ impl<'a> Health<'a> {
     }
 
     /// One line for each problem of the slot that one of the `observers` reports, if it `is_wanted`.
-    pub fn reported(
+    pub fn reported_problems(
         &self,
         slot: usize,
         observers: &[Target],
@@ -166,7 +180,7 @@ impl<'a> Health<'a> {
     }
 
     /// One line for each of these targets that is not known to serve.
-    pub fn unready(&self, targets: &[Target]) -> Vec<String> {
+    pub fn reasons_not_serving(&self, targets: &[Target]) -> Vec<String> {
         let mut lines = Vec::new();
         for &target in targets {
             if let Status::Down(reason) | Status::Unknown(reason) = self.status(target) {
@@ -178,7 +192,7 @@ impl<'a> Health<'a> {
 
     /// Returns nothing only if these targets are known to be healthy, and there is a leader. Only they and the leader
     /// count as observers, because a partitioned node reports all others as unreachable.
-    pub fn problems(&self, targets: &[Target]) -> Vec<String> {
+    pub fn reasons_not_healthy(&self, targets: &[Target]) -> Vec<String> {
         let leader = self.leader();
         let mut subjects = targets.to_vec();
         let mut observers = targets.to_vec();
@@ -193,7 +207,7 @@ impl<'a> Health<'a> {
         }
         let mut problems = Vec::new();
         for target in subjects {
-            problems.extend(self.problems_of(target, &observers));
+            problems.extend(self.reasons_for_target(target, &observers));
         }
         problems.dedup();
         match leader {
@@ -207,15 +221,15 @@ impl<'a> Health<'a> {
     }
 
     /// Why one target is not known to be healthy, and then the connection errors that may explain it.
-    fn problems_of(&self, target: Target, observers: &[Target]) -> Vec<String> {
+    fn reasons_for_target(&self, target: Target, observers: &[Target]) -> Vec<String> {
         let has_leader = self.leader().is_some();
         let mut problems = Vec::new();
         // Without a leader, a node's own report says more than its status.
         if has_leader || self.report(target).is_none() {
-            problems.extend(self.unready(&[target]));
+            problems.extend(self.reasons_not_serving(&[target]));
         }
         if let Target::Node(slot) = target {
-            problems.extend(self.reported(slot, observers, is_unhealthy));
+            problems.extend(self.reported_problems(slot, observers, is_unhealthy));
         }
         if !problems.is_empty() || !has_leader {
             problems.extend(self.connection_errors(target));
@@ -244,7 +258,11 @@ impl<'a> Health<'a> {
             "not healthy within {} s; see journalctl -u 'ticketing*' on the host",
             timeout.as_secs()
         );
-        require_none(self.problems(&targets_of(hosts)), timeout, conclusion)
+        require_none(
+            self.reasons_not_healthy(&targets_of(hosts)),
+            timeout,
+            conclusion,
+        )
     }
 
     /// The nodes that may be running, but have given no report.

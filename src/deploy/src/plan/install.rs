@@ -43,7 +43,7 @@ impl<'a> Install<'a> {
     pub fn all(cluster: &Cluster<'a>, inventory: &Inventory) -> Vec<Self> {
         let install =
             |host: Host<'a>| Self::new(cluster, inventory, &cluster.state.slots[host.index], host);
-        cluster.nodes().into_iter().map(install).collect()
+        cluster.active_nodes().into_iter().map(install).collect()
     }
 
     /// Whether the wanted config differs from `found` in a setting that only a restart applies.
@@ -144,22 +144,25 @@ pub(super) fn update(
     installs: &[Install<'_>],
     scope: Scope<'_>,
 ) -> Result<(), Refusal> {
-    let mut to_reload = Vec::new();
-    let mut has_changes = false;
+    let mut all_changes = Vec::new();
     for install in installs {
-        let Install { node, host, .. } = *install;
-        let changes = changes(cluster, install, scope)?;
-        has_changes |= !changes.is_empty();
-        if has_changes && !bug::RecordsLast.injected() {
-            serial::record::before_changes(cluster, plan);
-        }
-        let needs_reload = host.runs(node) && changes.iter().any(is_applied_by_reload);
+        all_changes.push(changes(cluster, install, scope)?);
+    }
+    let has_changes = all_changes.iter().any(|changes| !changes.is_empty());
+    if has_changes && !bug::RecordsLast.injected() {
+        serial::record::record_new_serial(cluster, plan);
+    }
+    let mut to_reload = Vec::new();
+    for (install, changes) in installs.iter().zip(all_changes) {
+        let host = install.host;
+        let is_running = host.runs(install.node);
+        let needs_reload = is_running && changes.iter().any(is_applied_by_reload);
         if needs_reload && !bug::ForgetsReload.injected() {
             let marker = HostFile::public(Service::NODE.reload_marker(), "");
             plan.change(host, Change::Write(marker));
         }
         plan.changes(host, changes);
-        if needs_reload || (host.runs(node) && host.is_reload_due()) {
+        if needs_reload || (is_running && host.is_reload_due()) {
             to_reload.push(host);
         }
     }
@@ -167,7 +170,7 @@ pub(super) fn update(
         plan.change(host, Change::Reload);
     }
     if has_changes && bug::RecordsLast.injected() {
-        serial::record::before_changes(cluster, plan);
+        serial::record::record_new_serial(cluster, plan);
     }
     Ok(())
 }
@@ -235,7 +238,7 @@ pub(super) fn start(
     }
     let mut doubtful = stopped.clone();
     doubtful.retain(|&host| !cluster.health.is_down(host));
-    let doubts = cluster.health.unready(&targets_of(&doubtful));
+    let doubts = cluster.health.reasons_not_serving(&targets_of(&doubtful));
     let conclusion = "no node was started, because two copies of one must never run";
     plan.gate(require_none(
         doubts,

@@ -148,8 +148,16 @@ fn are_still_observable(cluster: &Cluster<'_>) -> Gate {
             problems.push(format!("{}: {error}", cluster.goal.name(target)));
         }
     }
-    let conclusion = format!("a host can no longer be observed; {CHECK_BEFORE_REPEATING}");
-    require_none(problems, cluster.goal.majority_timeout, conclusion)
+    require_none(
+        problems,
+        cluster.goal.majority_timeout,
+        unobservable_conclusion(),
+    )
+}
+
+/// The conclusion of [`are_still_observable`], by which the driver restarts its clock once all hosts reply again.
+pub(crate) fn unobservable_conclusion() -> String {
+    format!("a host can no longer be observed; {CHECK_BEFORE_REPEATING}")
 }
 
 impl Progress {

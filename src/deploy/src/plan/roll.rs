@@ -33,7 +33,7 @@ struct Due<'a> {
 pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) -> Result<(), Refusal> {
     let is_upgrade = matches!(cluster.goal.operation, Operation::Upgrade { .. });
     if is_upgrade {
-        Refusal::if_any(requirements::unmet(cluster, &cluster.active()))?;
+        Refusal::if_any(requirements::unmet(cluster, &cluster.active_hosts()))?;
     }
     let versions = choose_versions(cluster)?;
     if let Some(new) = versions.new {
@@ -62,8 +62,8 @@ pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) -> Result<
     }
     // A rerun has no gateway left to restart, but must not pass while one is still failing.
     let must_be_healthy = match cluster.goal.operation {
-        Operation::Rollback => cluster.nodes(),
-        _ => cluster.active(),
+        Operation::Rollback => cluster.active_nodes(),
+        _ => cluster.active_hosts(),
     };
     plan.gate(cluster.health.are_healthy(&must_be_healthy));
 
@@ -77,7 +77,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) -> Result<
 
 /// Refuses a rollback without a previous version, and a `BINARY=` that a rollback or a restart would not use.
 fn choose_versions<'a>(cluster: &Cluster<'a>) -> Result<Versions<'a>, Refusal> {
-    let nodes = cluster.nodes();
+    let nodes = cluster.active_nodes();
     let named = binaries::named_version(cluster.goal).map(str::to_owned);
     match &cluster.goal.operation {
         Operation::Upgrade { version, .. } => Ok(Versions {
@@ -98,7 +98,7 @@ fn choose_versions<'a>(cluster: &Cluster<'a>) -> Result<Versions<'a>, Refusal> {
         _ => {
             let is_unused = |named: &String| {
                 cluster
-                    .active()
+                    .active_hosts()
                     .iter()
                     .all(|host| host.version() != Some(named))
             };
@@ -127,7 +127,7 @@ fn copy_binaries(
     plan: &mut PlanBuilder<'_>,
     versions: Versions<'_>,
 ) -> Result<(), Refusal> {
-    for host in cluster.active() {
+    for host in cluster.active_hosts() {
         if let Some(version) = versions.new.or(host.version())
             && let Some(copy) = binaries::copy_change(cluster, host, version)?
         {
@@ -150,7 +150,7 @@ fn gateways_go_first(cluster: &Cluster<'_>) -> bool {
         |gateway: &Host<'_>| progress.has_restarted(gateway.target) || health.is_serving(*gateway);
     let is_wanted = match cluster.goal.operation {
         // A gateway that is not ready must not hold up the rollback of the nodes.
-        Operation::Rollback => cluster.gateways().iter().all(is_ready),
+        Operation::Rollback => cluster.active_gateways().iter().all(is_ready),
         Operation::Upgrade { .. } => gateways::switch::is_in_progress(cluster),
         _ => false,
     };
@@ -185,7 +185,7 @@ fn check_starts(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Ver
     let done = &cluster.progress.done;
     let is_restart = |step: &Step| matches!(step.as_change(), Some(Change::Restart { .. }));
     let since_last_restart = &done[done.iter().rposition(is_restart).unwrap_or(0)..];
-    for Due { host, version } in due(cluster, cluster.nodes(), versions) {
+    for Due { host, version } in due(cluster, cluster.active_nodes(), versions) {
         let step = Step::Check {
             target: host.target,
             check: Check::Start {
@@ -203,23 +203,24 @@ fn check_starts(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Ver
 fn restart_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Versions<'_>) {
     let health = &cluster.health;
     let leader = health.leader().map(|leader| leader.host.target);
-    let mut nodes = due(cluster, cluster.nodes(), versions);
+    let mut nodes = due(cluster, cluster.active_nodes(), versions);
     // False sorts first: the nodes that are down, then the unhealthy ones, and the leader last.
     nodes.sort_by_cached_key(|&Due { host, .. }| {
-        let is_healthy = health.problems(&[host.target]).is_empty();
+        let is_healthy = health.reasons_not_healthy(&[host.target]).is_empty();
         (
             !health.is_down(host),
             is_healthy,
             Some(host.target) == leader,
         )
     });
-    let has_stopped_live_node = cluster.progress.restarts().any(|restart| !restart.was_down);
+    let has_stopped_live_service = cluster.progress.restarts().any(|restart| !restart.was_down);
 
     safety::reach_leader(cluster, plan);
     for Due { host, version } in nodes {
         let was_down = health.is_down(host);
-        // A node that was down may become healthy only with the others that are down.
-        if !was_down || has_stopped_live_node {
+        // The nodes that are down at the start restart without waiting, because they may need each other for a majority.
+        let is_recovering_majority = was_down && !has_stopped_live_service;
+        if !is_recovering_majority {
             await_restarted_nodes(cluster, plan);
         }
         plan.gate(safety::may_stop(cluster, host));
@@ -250,7 +251,7 @@ fn link_fallback(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Ve
     let Some(fallback) = versions.fallback else {
         return;
     };
-    for host in cluster.nodes() {
+    for host in cluster.active_nodes() {
         if let Some(link) = host.link_change(PREVIOUS, layout::link_target(fallback)) {
             plan.change(host, link);
         }
@@ -266,7 +267,7 @@ fn leadership_transfer(cluster: &Cluster<'_>, leader: Host<'_>) -> Admin {
     }
     let can_lead =
         |other: &Host<'_>| other.index != leader.index && !cluster.health.is_down(*other);
-    match cluster.nodes().into_iter().find(can_lead) {
+    match cluster.active_nodes().into_iter().find(can_lead) {
         Some(successor) => Admin::TransferTo {
             slot: successor.index,
         },
@@ -287,7 +288,7 @@ fn await_restarted_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
             goal.healthy_timeout.as_secs(),
             remedy_after_restart(goal)
         );
-        let problems = cluster.health.problems(&[restart.target]);
+        let problems = cluster.health.reasons_not_healthy(&[restart.target]);
         plan.gate(require_none(problems, goal.healthy_timeout, conclusion));
     }
     plan.require_fresh_facts();
@@ -310,7 +311,7 @@ fn remove_unused_binaries(
     plan: &mut PlanBuilder<'_>,
     versions: Versions<'_>,
 ) {
-    for host in cluster.active() {
+    for host in cluster.active_hosts() {
         // The other service on the host may have been skipped, and then still needs its binary.
         let other_service = match host.target.is_gateway() {
             true => Service::NODE,
@@ -349,7 +350,7 @@ fn advise(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
     if Install::all(cluster, &cluster.goal.inventory)
         .iter()
         .any(is_stale_node)
-        || cluster.gateways().iter().any(is_stale_gateway)
+        || cluster.active_gateways().iter().any(is_stale_gateway)
     {
         let command = cluster.goal.make("deploy");
         plan.advise(format!(

@@ -23,13 +23,13 @@ pub(super) fn may_stop(cluster: &Cluster<'_>, node: Host<'_>) -> Gate {
 
     // A node with damaged files still serves, and may repair them. Once stopped, it is lost.
     if !is_replaced {
-        let damage = health.reported(node.index, &[node.target], |problem| {
+        let damage = health.reported_problems(node.index, &[node.target], |problem| {
             problem.severity == Severity::Unrestartable
         });
         require_none(damage, timeout, refusal("it would not start again"))?;
     }
 
-    let own_problems = health.problems(&[node.target]);
+    let own_problems = health.reasons_not_healthy(&[node.target]);
     match health.status(node.target) {
         // No majority depends on it, and its restart may be the repair.
         Status::Down(_) => return Ok(()),
@@ -42,13 +42,17 @@ pub(super) fn may_stop(cluster: &Cluster<'_>, node: Host<'_>) -> Gate {
 
     // There must be a leader, and the other nodes must be healthy. A repair, which replaces this
     // node or restarts an unhealthy one, requires only that no other node is unknown.
-    let mut others = targets_of(&cluster.nodes());
+    let mut others = targets_of(&cluster.active_nodes());
     others.retain(|&other| other != node.target);
     if is_replaced || !own_problems.is_empty() {
         others.retain(|&other| matches!(health.status(other), Status::Unknown(_)));
     }
     let reason = "another node is unhealthy, or its health is unknown";
-    require_none(health.problems(&others), timeout, refusal(reason))?;
+    require_none(
+        health.reasons_not_healthy(&others),
+        timeout,
+        refusal(reason),
+    )?;
 
     // A rollback accepts about one second without a majority, because a bad binary is worse.
     if matches!(goal.operation, Operation::Rollback) {
@@ -62,7 +66,7 @@ pub(super) fn can_spare(health: &Health<'_>, slot: usize, refusal: &str) -> Gate
     let timeout = health.goal.majority_timeout;
     let other_slots = (0..health.goal.inventory.nodes.len()).filter(|&other| other != slot);
     let Some(leader) = health.leader() else {
-        let problems = health.problems(&Vec::from_iter(other_slots.map(Target::Node)));
+        let problems = health.reasons_not_healthy(&Vec::from_iter(other_slots.map(Target::Node)));
         let conclusion = match has_no_majority(health.hosts) {
             true => format!("{refusal}; see {MAJORITY_DOWN}"),
             false => format!("only the leader knows whether the majority needs slot {slot}"),
@@ -74,7 +78,7 @@ pub(super) fn can_spare(health: &Health<'_>, slot: usize, refusal: &str) -> Gate
     }
     let mut problems = vec![format!("the leader cannot commit without slot {slot}:")];
     for other in other_slots {
-        problems.extend(health.reported(other, &[leader.host.target], is_unhealthy));
+        problems.extend(health.reported_problems(other, &[leader.host.target], is_unhealthy));
     }
     let conclusion = format!("{refusal}; repair or replace the nodes above first");
     block(problems, timeout, conclusion)
@@ -97,7 +101,7 @@ pub(super) fn reach_leader(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
             .report(node.target)
             .is_some_and(|report| report.role == Role::Follower)
     };
-    if let Some(follower) = cluster.nodes().into_iter().find(is_follower) {
+    if let Some(follower) = cluster.active_nodes().into_iter().find(is_follower) {
         let slot = follower.index;
         plan.change(follower, Change::Admin(Admin::TransferTo { slot }));
     }
@@ -120,13 +124,17 @@ pub(super) fn may_stop_gateway(
         Status::Unknown(_) => {
             let reason =
                 "it may be serving; if it hangs, run systemctl stop ticketing-gateway on its host";
-            return block(health.unready(&[gateway.target]), timeout, refusal(reason));
+            return block(
+                health.reasons_not_serving(&[gateway.target]),
+                timeout,
+                refusal(reason),
+            );
         }
         Status::Serving => {}
     }
     for flag in ["--listen", "--rooms-listen"] {
         let spares = spares(cluster, gateway.index, flag);
-        let unready = health.unready(&spares);
+        let unready = health.reasons_not_serving(&spares);
         if !spares.is_empty() && unready.len() == spares.len() {
             let reason = "no other gateway would serve its callers; repair those above, or remove them from the \
                           inventory";

@@ -18,8 +18,8 @@ pub(crate) enum Incomplete {
     OldInventory,
 }
 
-/// Skips the installed targets that are unreachable or lost. Refuses if the run needs one of them, or if no majority
-/// of the nodes remains.
+/// Skips the targets that are unreachable or lost, and those that are not installed unless this run installs them.
+/// Refuses if it has to install an unreachable one, or if no majority of the nodes remains.
 pub(super) fn skip_failed_hosts(
     cluster: &mut Cluster<'_>,
     plan: &mut PlanBuilder<'_>,
@@ -108,7 +108,7 @@ fn must_install(cluster: &Cluster<'_>, target: Target) -> bool {
     }
 }
 
-/// Whether the host has this cluster's gateway or its slot's node, and a link to a binary for it.
+/// Whether the host has something to restart: this cluster's gateway or its slot's node, and a link to a binary.
 fn is_installed(cluster: &Cluster<'_>, host: Host<'_>) -> bool {
     let is_own =
         gateways::is_own(cluster.state, host) == Some(true) || data::has_slots_data(cluster, host);
@@ -117,7 +117,7 @@ fn is_installed(cluster: &Cluster<'_>, host: Host<'_>) -> bool {
 
 /// Two majorities share a host, whose lock and serial then keep two operators apart.
 fn require_majority(cluster: &Cluster<'_>) -> Result<(), Refusal> {
-    let usable = cluster.nodes().len() + usize::from(replace::is_promoted(cluster));
+    let usable = cluster.active_nodes().len() + usize::from(replace::is_promoted(cluster));
     if 2 * usable > cluster.goal.inventory.nodes.len() {
         return Ok(());
     }

@@ -17,7 +17,7 @@ pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
         plan.check(leader.host, Check::ShowStatus);
     }
     let targets = cluster.goal.targets();
-    let mut problems = health.problems(&targets);
+    let mut problems = health.reasons_not_healthy(&targets);
     problems.extend(serial::revoked::outdated_hosts(cluster));
     for node in &cluster.state.slots {
         if let Some(loss) = data::loss(cluster, node) {
@@ -27,11 +27,11 @@ pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
             ));
         }
         // Only this command fails for different settings. They must not stop the restart that repairs them.
-        problems.extend(health.reported(node.slot, &targets, |problem| {
+        problems.extend(health.reported_problems(node.slot, &targets, |problem| {
             problem.kind == Kind::SettingsDiffer
         }));
     }
-    for host in cluster.active() {
+    for host in cluster.active_hosts() {
         if let Some(version) = binaries::lacking_version(host) {
             problems.push(format!(
                 "{host} would not start again, because its binary {version} is missing or damaged; run make deploy"

@@ -114,6 +114,43 @@ fn an_error_has_the_functions_stderr_and_no_noise() {
 }
 
 #[test]
+fn an_upload_that_was_not_read_is_not_taken_for_a_request() {
+    let host = TestHost::new();
+    let connection = host.connect();
+    host.write("file", "");
+    let request = format!("\0touch\0\0\x001\0{}\0", host.path("ran"));
+    connection
+        .run(&host.install("file/below", request.as_bytes()))
+        .unwrap_err();
+    connection.run(&host.install("other", b"")).unwrap();
+    assert!(!fs::exists(host.path("ran")).unwrap());
+}
+
+#[test]
+fn a_session_is_reused_until_it_ends_or_hangs() {
+    let host = TestHost::new();
+    let logins = host.path("logins");
+    let connection = host
+        .connect_with(&format!("echo $$ >> {logins}; exec {LOGIN}"))
+        .unwrap();
+    let session_count = || fs::read_to_string(&logins).unwrap().lines().count();
+    let ask_pid = || {
+        let call = Call::new("eval").arg("send pid $$");
+        connection.run(&call).unwrap().text("pid")
+    };
+    let pid = ask_pid();
+    assert_eq!((ask_pid(), session_count()), (pid.clone(), 2));
+
+    let pid = rustix::process::Pid::from_raw(pid.parse().unwrap()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    ask_pid();
+    let hang = run_command(&["sleep", "4"]).timeout(Duration::from_millis(50));
+    assert_eq!(connection.run(&hang).unwrap_err(), HostError::Timeout(0));
+    ask_pid();
+    assert_eq!(session_count(), 4);
+}
+
+#[test]
 fn a_truncated_upload_leaves_the_old_file() {
     let host = TestHost::new();
     host.write("file", "old");
@@ -334,7 +371,7 @@ fn the_node_probe_finds_files_links_data_and_damaged_binaries() {
     let binaries = connection
         .run(&Call::new("probe_binaries").arg(host.path("opt")))
         .unwrap();
-    let (_, damaged_versions) = machine::sort_binaries(&binaries);
+    let damaged_versions = machine::parse_binaries(&binaries).damaged;
     let machine = Machine {
         damaged_versions,
         ..Machine::default()

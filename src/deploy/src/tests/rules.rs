@@ -569,3 +569,24 @@ fn an_unfinished_first_deployment_can_start_over_with_another_host() {
     model.edit_inventory("node b", "node d");
     model.assert_refuses(Deploy, "start over: delete the state directory");
 }
+
+#[test]
+fn a_rollback_restarts_any_number_of_gateways() {
+    let mut inventory = THREE.to_owned();
+    for host in ["a", "b", "c", "d", "e", "f", "g"] {
+        inventory += &format!("gateway {host} credential=shop prefix=shop/\n");
+    }
+    let mut model = Model::upgraded(&inventory);
+    model.succeed(Rollback);
+    assert_eq!(model.restarts().len(), 10);
+}
+
+#[test]
+fn two_failed_probes_in_one_long_wait_do_not_add_up() {
+    let mut model = Model::deployed(THREE);
+    model.raft.extra_problems = vec![problem(2, Severity::Unhealthy, "is slow")];
+    model.faults = [3, 20]
+        .map(|observation| Fault::Probe(observation, Target::Node(1), Span::Once))
+        .into();
+    assert_contains(&model.fail(Deploy), "stopped: not healthy within 15 s");
+}

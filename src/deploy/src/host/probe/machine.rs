@@ -16,6 +16,14 @@ use crate::host::frames::Reply;
 use crate::inventory::Listener;
 use crate::layout::{self, OPT_DIR};
 
+/// The versions that are installed on a host.
+#[derive(Default)]
+pub(crate) struct Binaries {
+    pub intact: BTreeSet<String>,
+    pub damaged: BTreeSet<String>,
+}
+
+/// Probes the target's host and its binaries. For an upgrade or a rollback, also asks those for their formats.
 pub(crate) fn collect(
     connection: &Connection,
     goal: &Goal,
@@ -30,14 +38,13 @@ pub(crate) fn collect(
     let reply = connection.run(&call)?;
     let mut machine = parse(&reply, &listeners, before_ms..=now_ms())?;
 
-    let binaries = connection.run(&Call::new("probe_binaries").arg(OPT_DIR))?;
-    let (intact, damaged) = sort_binaries(&binaries);
-    machine.damaged_versions = damaged;
+    let binaries = parse_binaries(&connection.run(&Call::new("probe_binaries").arg(OPT_DIR))?);
+    machine.damaged_versions = binaries.damaged;
     if matches!(
         goal.operation,
         Operation::Upgrade { .. } | Operation::Rollback
     ) {
-        machine.formats = query_formats(connection, intact);
+        machine.formats = query_formats(connection, binaries.intact);
     }
     Ok(machine)
 }
@@ -111,21 +118,20 @@ fn other_command(reply: &Reply) -> Option<String> {
     other.map(String::from)
 }
 
-/// Reads the reply of `probe_binaries`. Returns the intact versions and the damaged ones.
-pub(crate) fn sort_binaries(reply: &Reply) -> (BTreeSet<String>, BTreeSet<String>) {
-    let mut intact = BTreeSet::new();
-    let mut damaged = BTreeSet::new();
+/// Reads the reply of `probe_binaries`. A binary is intact if it has the checksum that ends its version's name.
+pub(crate) fn parse_binaries(reply: &Reply) -> Binaries {
+    let mut binaries = Binaries::default();
     for line in reply.all("binary") {
         if let Some((sha256, path)) = line.split_once(' ')
             && let Some(version) = version_at(path)
         {
             match layout::version_has_checksum(&version, sha256) {
-                true => intact.insert(version),
-                false => damaged.insert(version),
+                true => binaries.intact.insert(version),
+                false => binaries.damaged.insert(version),
             };
         }
     }
-    (intact, damaged)
+    binaries
 }
 
 /// Asks each of these installed binaries for its formats, and omits those that do not report them.

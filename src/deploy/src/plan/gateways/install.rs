@@ -16,7 +16,7 @@ enum Activation {
 
 /// Has the binary check each gateway's files and flags on this machine.
 pub(in crate::plan) fn check_files(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
-    for host in cluster.gateways() {
+    for host in cluster.active_gateways() {
         let line = host.gateway_line();
         let mut args = layout::gateway_args(&cluster.goal.inventory, cluster.state, line);
         args.push("--check".to_owned());
@@ -57,7 +57,7 @@ fn update_one(
         if activation == Activation::Restart {
             restart::await_turn(cluster, plan, host);
         }
-        serial::record::before_changes(cluster, plan);
+        serial::record::record_new_serial(cluster, plan);
         if let Some(marker) = activation.marker() {
             plan.change(host, Change::Write(HostFile::public(marker, "")));
         }

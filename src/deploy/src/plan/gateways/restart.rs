@@ -5,7 +5,7 @@ use crate::step::Change;
 
 /// The active gateways. Those that are not ready come first, because a restart may repair them.
 pub(in crate::plan) fn in_order<'a>(cluster: &Cluster<'a>) -> Vec<Host<'a>> {
-    let mut gateways = cluster.gateways();
+    let mut gateways = cluster.active_gateways();
     gateways.sort_by_key(|&host| cluster.health.is_serving(host));
     gateways
 }
@@ -19,7 +19,7 @@ pub(in crate::plan) fn await_turn(
 ) {
     await_restarted(cluster, plan);
     if cluster.health.leader().is_none() {
-        plan.gate(cluster.health.are_healthy(&cluster.nodes()));
+        plan.gate(cluster.health.are_healthy(&cluster.active_nodes()));
     }
     let may_stop = safety::may_stop_gateway(cluster, plan, gateway);
     plan.gate(may_stop);
@@ -44,7 +44,7 @@ pub(in crate::plan) fn await_restarted(cluster: &Cluster<'_>, plan: &mut PlanBui
         roll::remedy_after_restart(cluster.goal)
     );
     plan.gate(require_none(
-        cluster.health.unready(&restarted),
+        cluster.health.reasons_not_serving(&restarted),
         timeout,
         conclusion,
     ));

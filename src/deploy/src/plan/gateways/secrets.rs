@@ -67,7 +67,7 @@ fn check_unlisted_gateways(
         if listed_dirs.iter().any(|listed| listed == dir) {
             continue;
         }
-        for host in cluster.gateways() {
+        for host in cluster.active_gateways() {
             let new_dir = host.gateway_line().dir();
             if host.process.is_some() && !state.is_placed(&new_dir) {
                 let old_host = old_host.to_owned();
@@ -148,7 +148,7 @@ pub(in crate::plan) fn check_gateways_can_connect(
     cluster: &Cluster<'_>,
     node: &Member,
 ) -> Result<(), Refusal> {
-    for host in cluster.gateways() {
+    for host in cluster.active_gateways() {
         if host.client_config.is_none() {
             continue;
         }

@@ -57,7 +57,7 @@ pub(in crate::plan) fn write_credentials(
         return Ok(());
     }
     install::update(cluster, plan, &token_installs(cluster), Scope::FilesOnly)?;
-    serial::record::before_changes(cluster, plan);
+    serial::record::record_new_serial(cluster, plan);
     for gateway in gateways {
         let marker = HostFile::public(Service::GATEWAY.restart_marker(), "");
         plan.change(gateway, Change::Write(marker));
@@ -76,21 +76,21 @@ pub(in crate::plan) fn is_in_progress(cluster: &Cluster<'_>) -> bool {
     let is_switching = |gateway: &Host<'_>| {
         gateway.is_restart_due() || cluster.progress.has_restarted(gateway.target)
     };
-    !unswitched(cluster).is_empty() || cluster.gateways().iter().any(is_switching)
+    !unswitched(cluster).is_empty() || cluster.active_gateways().iter().any(is_switching)
 }
 
 /// The installed gateways whose token belongs to no gateway credential of the nodes.
 fn unswitched<'a>(cluster: &Cluster<'a>) -> Vec<Host<'a>> {
     let derived_prefix = Service::NODE.path("credential-gateway-");
     let mut derived_checksums = Vec::new();
-    for node in cluster.nodes() {
+    for node in cluster.active_nodes() {
         let derived = node
             .facts
             .tokens()
             .filter(|token| token.path.starts_with(&derived_prefix));
         derived_checksums.extend(derived.map(|token| token.sha256));
     }
-    let mut gateways = cluster.gateways();
+    let mut gateways = cluster.active_gateways();
     gateways.retain(|gateway| {
         let line = gateway.gateway_line();
         let token = gateway.files.get(&Service::GATEWAY.path(TOKEN_FILE));

@@ -84,7 +84,7 @@ fn data_mismatches(cluster: &Cluster<'_>, new: &str) -> Vec<DataMismatch> {
     // A binary that does not run may never have started, and then has written nothing.
     let running = BTreeSet::from_iter(
         cluster
-            .active()
+            .active_hosts()
             .into_iter()
             .filter_map(|host| host.facts.running_version()),
     );
@@ -113,7 +113,7 @@ fn data_mismatches(cluster: &Cluster<'_>, new: &str) -> Vec<DataMismatch> {
 /// Why `new` may be unable to talk to the nodes that serve. Those that are down restart first, and so never meet it.
 fn protocol_mismatches(cluster: &Cluster<'_>, new: &str) -> Vec<ProtocolMismatch> {
     let mut mismatches = Vec::new();
-    for node in cluster.nodes() {
+    for node in cluster.active_nodes() {
         if node.process.is_some()
             && !cluster.health.is_down(node)
             && let Some(mismatch) = protocol_mismatch(cluster, node, new)
@@ -159,7 +159,7 @@ fn protocol_mismatch(cluster: &Cluster<'_>, node: Host<'_>, new: &str) -> Option
 
 /// Has each node check its config and data with `new`: with its own copy, or in an upgrade with a temporary one.
 fn check_all_would_start(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, new: &str) {
-    for node in cluster.nodes() {
+    for node in cluster.active_nodes() {
         let version = new.to_owned();
         if node.versions.contains(new) {
             let new_files = Vec::new();

@@ -46,7 +46,7 @@ pub(in crate::plan) fn unsafe_edits(cluster: &Cluster<'_>) -> Vec<Refusal> {
     if state.slots.is_empty() {
         return Vec::new();
     }
-    let nodes = cluster.nodes();
+    let nodes = cluster.active_nodes();
     let mut edits = Vec::from_iter(
         nodes
             .iter()

@@ -42,7 +42,7 @@ pub(in crate::plan) fn require_consent(
 ) -> Result<(), Refusal> {
     let Cluster { goal, state, .. } = cluster;
     let mut changes = Vec::new();
-    for host in cluster.nodes() {
+    for host in cluster.active_nodes() {
         changes.extend(node_timeline(&goal.inventory, state, host).changes(host));
     }
     match goal.replacement() {
@@ -51,7 +51,7 @@ pub(in crate::plan) fn require_consent(
         None => {
             // Without a config, any unit file is left from another cluster's gateway.
             for host in cluster
-                .gateways()
+                .active_gateways()
                 .into_iter()
                 .filter(|host| host.client_config.is_some())
             {

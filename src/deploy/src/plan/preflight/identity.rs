@@ -68,8 +68,8 @@ pub(in crate::plan) fn check_hosts(
             problems.extend(node_elsewhere(cluster, node));
         }
     }
-    problems.extend(shared_machines(&cluster.nodes()));
-    problems.extend(shared_machines(&cluster.gateways()));
+    problems.extend(shared_machines(&cluster.active_nodes()));
+    problems.extend(shared_machines(&cluster.active_gateways()));
     Refusal::if_any(problems.into_iter().map(Refusal::from).collect())
 }
 
@@ -128,7 +128,9 @@ fn node_elsewhere(cluster: &Cluster<'_>, node: &Member) -> Option<WrongHost> {
                 placed,
             }
         }
-        Ok(_) if has_never_started(&cluster.nodes()) => WrongHost::NeverStarted { name, placed },
+        Ok(_) if has_never_started(&cluster.active_nodes()) => {
+            WrongHost::NeverStarted { name, placed }
+        }
         Ok(_) => WrongHost::Moved { name, placed, slot },
     })
 }

@@ -9,32 +9,32 @@ use crate::state::Member;
 use crate::step::{Change, Step};
 
 /// Puts the new `node` into the state directory, the inventory, the client directories and the other nodes' configs.
-/// The clients' tokens come from the directory of `model`.
+/// The clients' tokens come from the directory of `template_node`.
 pub(super) fn spread_new_address(
     cluster: &Cluster<'_>,
     plan: &mut PlanBuilder<'_>,
     replacement: &Replacement,
     node: &Member,
-    model: &Member,
+    template_node: &Member,
 ) -> Result<(), Refusal> {
     let inventory = &cluster.goal.inventory;
     plan.save(format!("slot-{}.now", node.slot), format!("{}\n", node.dir));
     if replacement.before.text != inventory.text {
         plan.step_once(Step::SaveInventory);
     }
-    clients::update(inventory, cluster.state, plan, model)?;
-    // Once the state directory gives the node its slot, an earlier phase updates the others.
-    if cluster.state.slots[node.slot] != *node {
-        // The running nodes know the new address. Their configs need it for a restart of them all.
-        plan.require_fresh_facts();
-        install::update(
-            cluster,
-            plan,
-            &Install::all(cluster, inventory),
-            Scope::FilesOnly,
-        )?;
+    clients::update(inventory, cluster.state, plan, template_node)?;
+    // Once the state directory names the new node, `install_and_promote` gives the others its address.
+    if cluster.state.slots[node.slot] == *node {
+        return Ok(());
     }
-    Ok(())
+    // The running nodes know the new address. Their configs need it for a restart of them all.
+    plan.require_fresh_facts();
+    install::update(
+        cluster,
+        plan,
+        &Install::all(cluster, inventory),
+        Scope::FilesOnly,
+    )
 }
 
 /// Prepares the new `host` for a rollback, waits until it is healthy, retires the old node and updates the gateways.
@@ -47,7 +47,7 @@ pub(super) fn clean_up(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, host: 
     {
         plan.change(old, Change::Retire);
     }
-    for gateway in cluster.gateways() {
+    for gateway in cluster.active_gateways() {
         update_addresses(cluster, plan, gateway);
     }
 }
@@ -55,7 +55,7 @@ pub(super) fn clean_up(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, host: 
 /// Gives the new host the others' previous binary, if there is a trusted copy. Otherwise it gets no such link, because
 /// its own may be left from another cluster.
 fn link_previous_binary(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, host: Host<'_>) {
-    if let Some(previous) = binaries::previous_version(&cluster.nodes())
+    if let Some(previous) = binaries::previous_version(&cluster.active_nodes())
         && let Ok(changes) = binaries::link_changes(cluster, host, PREVIOUS, previous)
     {
         plan.changes(host, changes);

@@ -63,7 +63,7 @@ pub(super) fn promote(
     if health.report(host.target).is_none() {
         let conclusion = "the new node did not start; see journalctl -u ticketing on its host";
         plan.gate(require_none(
-            health.problems(&[host.target]),
+            health.reasons_not_healthy(&[host.target]),
             cluster.goal.healthy_timeout,
             conclusion,
         ));
@@ -71,7 +71,7 @@ pub(super) fn promote(
     await_majority(cluster, plan, slot);
     // Any node relays the commands to the leader.
     let serving = cluster
-        .nodes()
+        .active_nodes()
         .into_iter()
         .find(|&other| health.is_serving(other));
     let relay = serving.unwrap_or(host);

@@ -40,17 +40,17 @@ pub(super) fn plan(
     let others = Vec::from_iter(cluster.state.slots.iter().filter(|node| node.slot != slot));
     check(cluster, plan, host, &others)?;
     // The new node and the clients get their secrets from the directory of this node.
-    let model = others[0];
-    let Some(node) = new_node::find_or_create(cluster, plan, replacement, model)? else {
+    let template_node = others[0];
+    let Some(node) = new_node::find_or_create(cluster, plan, replacement, template_node)? else {
         return Ok(());
     };
-    new_node::update_secrets(cluster, plan, node, host, model);
+    new_node::update_secrets(cluster, plan, node, host, template_node);
     if plan.has_steps() {
         return Ok(());
     }
     let new = Install::new(cluster, &cluster.goal.inventory, node, host);
     install_and_promote(cluster, plan, replacement, &new, version)?;
-    finish::spread_new_address(cluster, plan, replacement, node, model)?;
+    finish::spread_new_address(cluster, plan, replacement, node, template_node)?;
     finish::clean_up(cluster, plan, host);
     plan.step(last_step(slot));
     Ok(())
@@ -93,7 +93,7 @@ fn choose_binary(
     slot: usize,
 ) -> Result<(), Refusal> {
     let mut last_refusal = None;
-    for host in cluster.nodes() {
+    for host in cluster.active_nodes() {
         let is_serving = host.report().is_some_and(|report| report.is_serving);
         let Some(version) = host.running_version().filter(|_| is_serving) else {
             continue;
@@ -159,9 +159,10 @@ fn install_and_promote(
     new: &Install<'_>,
     version: &str,
 ) -> Result<(), Refusal> {
-    let has_slot = cluster.state.slots[replacement.slot] == *new.node;
+    // This is true only in the plans after the promotion, which merely complete the files.
+    let state_names_new_node = cluster.state.slots[replacement.slot] == *new.node;
     // The others' configs name the old node until it has lost the slot.
-    let others = match has_slot {
+    let others = match state_names_new_node {
         true => Install::all(cluster, &cluster.goal.inventory),
         false => Install::all(cluster, &replacement.before),
     };
@@ -171,15 +172,15 @@ fn install_and_promote(
     for install in others.iter().chain([new]) {
         install::check_on_host(cluster, plan, install)?;
     }
-    if !has_slot {
+    if !state_names_new_node {
         membership::await_majority(cluster, plan, replacement.slot);
     }
     binaries::record_checksum(cluster.goal, plan, version);
     install::place(cluster, plan, new);
     plan.require_fresh_facts();
-    match has_slot {
-        true => serial::record::bring_up_to_date(cluster, plan),
-        false => serial::record::before_changes(cluster, plan),
+    match state_names_new_node {
+        true => serial::record::spread_last_serial(cluster, plan),
+        false => serial::record::record_new_serial(cluster, plan),
     }
     install::update(cluster, plan, &others, Scope::FilesOnly)?;
     membership::make_way(cluster, plan, new.node, new.host);
@@ -190,7 +191,7 @@ fn install_and_promote(
         Scope::Everything { version },
     )?;
     install::start(cluster, plan, slice::from_ref(new), version);
-    if !has_slot {
+    if !state_names_new_node {
         membership::promote(cluster, plan, new.node, new.host);
     }
     Ok(())

@@ -8,12 +8,12 @@ use crate::state::{Member, Placement, State};
 use crate::step::{Edit, Step};
 
 /// Returns the new node once `slot-K.next` names it. Until then, plans the next step toward that: the node's creation
-/// from the directory of `model`, or that note.
+/// from the directory of `template_node`, or that note.
 pub(super) fn find_or_create<'a>(
     cluster: &Cluster<'a>,
     plan: &mut PlanBuilder<'_>,
     replacement: &Replacement,
-    model: &Member,
+    template_node: &Member,
 ) -> Result<Option<&'a Member>, Refusal> {
     let slot = replacement.slot;
     let name = cluster.goal.name(Target::Node(slot));
@@ -49,7 +49,7 @@ pub(super) fn find_or_create<'a>(
         ));
     }
     membership::await_majority(cluster, plan, slot);
-    create(cluster.state, plan, slot, model);
+    create(cluster.state, plan, slot, template_node);
     Ok(None)
 }
 
@@ -85,28 +85,31 @@ fn can_resume_with(cluster: &Cluster<'_>, node: &Member) -> bool {
     data::loss(cluster, node).is_none() && placement.is_none_or(|placement| placement.is_at(login))
 }
 
-/// Creates a node for the slot from the config of `model`.
-fn create(state: &State, plan: &mut PlanBuilder<'_>, slot: usize, model: &Member) {
-    let model_config = model.path("ticketing.toml");
+/// Creates a node for the slot from the config of `template_node`.
+fn create(state: &State, plan: &mut PlanBuilder<'_>, slot: usize, template_node: &Member) {
+    let template_config = template_node.path("ticketing.toml");
     // `make deploy` takes a deleted credentials file to mean that there are none, but the config must not name it.
-    if state.has(&model_config) && !state.has(&model.path(CREDENTIALS_FILE)) {
-        let lines = state.text(&model_config).split_inclusive('\n');
+    if state.has(&template_config) && !state.has(&template_node.path(CREDENTIALS_FILE)) {
+        let lines = state.text(&template_config).split_inclusive('\n');
         let kept = lines.filter(|line| !line.starts_with("credentials_file"));
-        plan.save(model_config.clone(), String::from_iter(kept));
+        plan.save(template_config.clone(), String::from_iter(kept));
     }
-    plan.edit(Edit::AddNode { slot, model_config });
+    plan.edit(Edit::AddNode {
+        slot,
+        template_config,
+    });
 }
 
-/// Gives the new node the tokens of `model`, which may have changed since an earlier run created it, and issues any
+/// Gives the new node the tokens of `template_node`, which may have changed since an earlier run created it, and issues any
 /// certificate that it or another node needs.
 pub(super) fn update_secrets(
     cluster: &Cluster<'_>,
     plan: &mut PlanBuilder<'_>,
     node: &Member,
     host: Host<'_>,
-    model: &Member,
+    template_node: &Member,
 ) {
-    let wanted = cluster.state.tokens(model);
+    let wanted = cluster.state.tokens(template_node);
     for name in cluster.state.tokens(node).keys() {
         if !wanted.contains_key(name) {
             plan.edit(Edit::Delete {
@@ -118,7 +121,7 @@ pub(super) fn update_secrets(
         plan.save(node.path(name), bytes);
     }
     certificates::certify_node(cluster, plan, node, host);
-    for other in cluster.nodes() {
+    for other in cluster.active_nodes() {
         certificates::certify_node(cluster, plan, &cluster.state.slots[other.index], other);
     }
 }

@@ -176,7 +176,7 @@ fn remedy(cluster: &Cluster<'_>, missed: &Record) -> Remedy {
 
 /// The changes that this state directory would make on the gateways, and on the nodes that have the `missed` deployment.
 fn consequences(cluster: &Cluster<'_>, missed: &Record) -> Indented {
-    let mut hosts = cluster.active();
+    let mut hosts = cluster.active_hosts();
     hosts.retain(|host| {
         host.target.is_gateway()
             || host

@@ -16,7 +16,7 @@ const HISTORY_MAX: usize = 10;
 const CHANGES_MAX: usize = 12;
 
 /// Gives this run a serial of its own, and records it. Call it before any step changes a host's files.
-pub(in crate::plan) fn before_changes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
+pub(in crate::plan) fn record_new_serial(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
     if plan.has_new_serial {
         return;
     }
@@ -30,7 +30,7 @@ pub(in crate::plan) fn before_changes(cluster: &Cluster<'_>, plan: &mut PlanBuil
 }
 
 /// Gives the current record to any node's host that lacks it, in a run that may have changed no files.
-pub(in crate::plan) fn bring_up_to_date(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
+pub(in crate::plan) fn spread_last_serial(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
     if plan.has_new_serial {
         return;
     }
@@ -92,7 +92,7 @@ fn add_serial(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, record: &mut Re
 
 /// Writes `record`, with its history, to each active node's host that has another, and to a replacement's new host.
 fn write_to_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, mut record: Record) {
-    let mut hosts = cluster.nodes();
+    let mut hosts = cluster.active_nodes();
     if let Some(slot) = cluster.goal.replaced_slot() {
         hosts.extend(cluster.host(Target::Node(slot)));
     }
@@ -136,7 +136,7 @@ fn history_up_to(cluster: &Cluster<'_>, record: &Record) -> Vec<Deployment> {
 /// The changes that this run is about to make, as phrases for the history.
 fn planned_changes(cluster: &Cluster<'_>) -> Vec<String> {
     let goal = cluster.goal;
-    let differences = differences::on_hosts(cluster, &cluster.active());
+    let differences = differences::on_hosts(cluster, &cluster.active_hosts());
     let mut changes = Vec::from_iter(differences.iter().map(Difference::as_history));
     match &goal.operation {
         Operation::Replace(replacement) => {

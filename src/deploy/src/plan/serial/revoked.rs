@@ -78,7 +78,7 @@ pub(super) fn note_new_revocations(cluster: &Cluster<'_>, plan: &mut PlanBuilder
 /// One line for each node or gateway that a revocation may not have reached.
 pub(in crate::plan) fn outdated_hosts(cluster: &Cluster<'_>) -> Vec<String> {
     let mut lines = Vec::new();
-    for host in cluster.active() {
+    for host in cluster.active_hosts() {
         if host.target.is_gateway()
             && let Some(reason) = gateways::revocation(cluster, host.gateway_line())
         {
