@@ -1,13 +1,13 @@
-//! Renders a verdict as a self-contained HTML page. Only the charts need JavaScript.
+//! Renders an assessment as a self-contained HTML page. Only the charts need JavaScript.
 
 use serde_json::{Value, json};
 
+use crate::assessment::{Assessment, Measurements, Status};
 use crate::capacity::{self, Capacity, Step};
 use crate::latency::Latencies;
 use crate::report::{LATENCY_COLUMNS, Report};
 use crate::room::{self, Rehearsal};
 use crate::saturation::Bottleneck;
-use crate::verdict::{Measurements, Status, Verdict};
 
 const HEAD: &str = include_str!("report.html");
 /// The dashboard's chart library, with the notice that its license requires in every copy.
@@ -25,20 +25,20 @@ const PERCENTILES: [f64; 14] = [
     0.0, 25.0, 50.0, 75.0, 90.0, 95.0, 98.0, 99.0, 99.5, 99.8, 99.9, 99.95, 99.99, 99.999,
 ];
 
-pub fn page(verdict: &Verdict) -> String {
-    let (scenario, body) = match verdict.report() {
+pub fn page(assessment: &Assessment) -> String {
+    let (scenario, body) = match assessment.report() {
         Some(Measurements::Locks(it)) => (format!(": {}", escaped(&it.scenario)), results(it)),
         Some(Measurements::Room(it)) => (format!(": {}", room::SCENARIO), rehearsal(it)),
         None => Default::default(),
     };
     let title = format!("Ticketing under load{scenario}");
-    let (prefix, class) = match verdict.status() {
+    let (prefix, class) = match assessment.status() {
         Status::Passed => ("", "passed"),
         Status::Inconclusive => ("INCONCLUSIVE: ", "warning"),
         Status::Failed | Status::BadUsage => ("FAILED: ", "failed"),
     };
     let mut page = format!("{HEAD}<title>{prefix}{title}</title>\n<h1>{title}</h1>\n");
-    page += &banner(class, &verdict.headline());
+    page += &banner(class, &assessment.headline());
     page + &body + &format!("<small>loadgen {}</small>\n", env!("CARGO_PKG_VERSION"))
 }
 
@@ -106,7 +106,7 @@ fn notes_and_charts(notes: &[String], charts: &[Value]) -> String {
 }
 
 fn banner(class: &str, text: &str) -> String {
-    format!("<p class=\"verdict {class}\">{}</p>\n", escaped(text))
+    format!("<p class=\"assessment {class}\">{}</p>\n", escaped(text))
 }
 
 fn figures(report: &Report) -> String {

@@ -3,12 +3,13 @@
 //! The [`engine`] runs acquire/release pairs through any lock client and reports each step to an
 //! observer. The benchmarks and cluster tests supply their own clients and observers. The
 //! `loadgen` binary uses [`run`], which feeds the [`checker`] and [`stats`] to produce a
-//! [`report`] and a [`verdict`].
+//! [`report`] and an [`assessment`].
 
 // `eprintln!` can block or panic; use `ticketing_console`.
 #![deny(clippy::print_stderr)]
 
 pub mod args;
+pub mod assessment;
 pub mod capacity;
 pub mod chaos;
 pub mod checker;
@@ -29,7 +30,6 @@ pub mod saturation;
 pub mod scheduling;
 pub mod signals;
 pub mod stats;
-pub mod verdict;
 mod workloads;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

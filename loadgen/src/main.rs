@@ -16,6 +16,7 @@ use ticketing_console::args::{Man, STDOUT, try_parse, usage_message};
 use ticketing_console::{flush, report_fatal};
 use ticketing_harness::Cluster;
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario, merged_file};
+use ticketing_loadgen::assessment::{Assessment, Outputs};
 use ticketing_loadgen::chaos::Chaos;
 use ticketing_loadgen::connect::{Target, raise_file_limit};
 use ticketing_loadgen::history::{Header, VERSION, Writer};
@@ -25,7 +26,6 @@ use ticketing_loadgen::report::{Machine, Service};
 use ticketing_loadgen::room;
 use ticketing_loadgen::run::run;
 use ticketing_loadgen::signals::Signals;
-use ticketing_loadgen::verdict::{Outputs, Verdict};
 
 /// The binary's name in the release files.
 const INSTALLED_NAME: &str = "ticketing-loadgen";
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
     };
     if let Some(path) = outputs.json.into_iter().chain(outputs.html).find(is_input) {
         let reason = format!("{} is both an input and an output", path.display());
-        return Verdict::bad_usage(reason).publish(Outputs {
+        return Assessment::bad_usage(reason).publish(Outputs {
             json: outputs.json.filter(|it| !is_input(it)),
             html: outputs.html.filter(|it| !is_input(it)),
             ..outputs
@@ -61,9 +61,9 @@ fn main() -> ExitCode {
     }
     if outputs.json.is_some() && outputs.json == outputs.html {
         let reason = "--json and --html name the same file; give each its own";
-        return Verdict::bad_usage(reason.to_owned()).publish(outputs);
+        return Assessment::bad_usage(reason.to_owned()).publish(outputs);
     }
-    Verdict::mark_unfinished(outputs);
+    Assessment::mark_unfinished(outputs);
     let execute = AssertUnwindSafe(|| match &command {
         Command::Run(scenario) => run_scenario(scenario),
         Command::WaitingRoom(options) => {
@@ -77,7 +77,7 @@ fn main() -> ExitCode {
         let message = message.or(panic.downcast_ref::<&str>().copied());
         Err(format!("loadgen panicked: {}", message.unwrap_or_default()))
     });
-    result.unwrap_or_else(Verdict::error).publish(outputs)
+    result.unwrap_or_else(Assessment::error).publish(outputs)
 }
 
 fn write_man_pages(man: &Man) -> ExitCode {
@@ -118,14 +118,14 @@ fn reject_usage(error: &clap::Error) -> ExitCode {
     };
     let message = usage_message(error);
     let reason = message.trim_start_matches("error: ");
-    Verdict::bad_usage(reason.to_owned()).publish(outputs(&output))
+    Assessment::bad_usage(reason.to_owned()).publish(outputs(&output))
 }
 
-fn run_scenario(scenario: &Scenario) -> Result<Verdict, String> {
+fn run_scenario(scenario: &Scenario) -> Result<Assessment, String> {
     let target = Target::from_args(scenario.common());
     let target = match target.and_then(|it| scenario.check(it.addresses.len()).map(|()| it)) {
         Ok(target) => target,
-        Err(reason) => return Ok(Verdict::bad_usage(reason)),
+        Err(reason) => return Ok(Assessment::bad_usage(reason)),
     };
     block_on(async |progress, signals| {
         run_against_target(scenario, target, progress, signals).await
@@ -133,21 +133,21 @@ fn run_scenario(scenario: &Scenario) -> Result<Verdict, String> {
 }
 
 fn block_on(
-    workload: impl AsyncFnOnce(&Progress, &Signals) -> Result<Verdict, String>,
-) -> Result<Verdict, String> {
+    workload: impl AsyncFnOnce(&Progress, &Signals) -> Result<Assessment, String>,
+) -> Result<Assessment, String> {
     let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
     let progress = Progress::default();
-    let verdict = runtime.block_on(async {
+    let assessment = runtime.block_on(async {
         let signals = Signals::listen().map_err(|error| error.to_string())?;
         tokio::select! {
-            verdict = workload(&progress, &signals) => verdict,
+            assessment = workload(&progress, &signals) => assessment,
             () = signals.wait_for(2) => Err("interrupted twice; exiting without results".to_owned()),
         }
     });
     progress.clear();
     flush();
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    verdict
+    assessment
 }
 
 /// Runs the scenario, starting and stopping a local cluster if requested.
@@ -156,7 +156,7 @@ async fn run_against_target(
     mut target: Target,
     progress: &Progress,
     signals: &Signals,
-) -> Result<Verdict, String> {
+) -> Result<Assessment, String> {
     let common = scenario.common();
     progress.print(&scenario.description());
     let mut service = Service {
@@ -192,7 +192,7 @@ async fn run_against_target(
         .history
         .as_deref()
         .map(|path| writer(path, &common.prefix));
-    let verdict = run(
+    let assessment = run(
         scenario,
         &target,
         service,
@@ -205,7 +205,7 @@ async fn run_against_target(
     if cluster.is_some() {
         progress.step("Stopping the nodes.");
     }
-    verdict
+    assessment
 }
 
 async fn start_cluster(binary: &Path) -> Result<Cluster, String> {

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use ticketing_input::file;
 
+use crate::assessment::Assessment;
 use crate::checker::cross_process::{self, ProcessHistory};
 use crate::history;
 use crate::report::{Report, VERSION};
-use crate::verdict::Verdict;
 
 /// The largest JSON report that is read.
 pub(crate) const REPORT_MIB_MAX: u64 = 64;
@@ -22,7 +22,7 @@ pub const GRANTS_MAX: usize = 50_000_000;
 /// # Errors
 ///
 /// Fails if a file is unreadable or the runs did not overlap in time.
-pub fn merge(paths: &[PathBuf]) -> Result<Verdict, String> {
+pub fn merge(paths: &[PathBuf]) -> Result<Assessment, String> {
     let (reports, failures): (Vec<Report>, Vec<_>) = paths
         .iter()
         .map(|path| read(path))
@@ -68,12 +68,12 @@ pub fn merge(paths: &[PathBuf]) -> Result<Verdict, String> {
         .iter()
         .map(|it| format!("across processes: {it}"));
     merged.violation_examples.extend(examples);
-    let mut verdict = Verdict::judge(merged);
+    let mut assessment = Assessment::judge(merged);
     failures
         .into_iter()
         .flatten()
-        .for_each(|it| verdict.fail(it));
-    Ok(verdict)
+        .for_each(|it| assessment.fail(it));
+    Ok(assessment)
 }
 
 /// Returns a run's measurements and the reasons why it failed.
@@ -228,9 +228,9 @@ mod tests {
     #[test]
     fn fails_if_any_run_lost_the_service() {
         let mut reports = [report(100, &[10]), report(100, &[10])];
-        assert!(Verdict::judge(combine(&reports).unwrap()).passed());
+        assert!(Assessment::judge(combine(&reports).unwrap()).passed());
         reports[1].lost_service = true;
-        assert!(!Verdict::judge(combine(&reports).unwrap()).passed());
+        assert!(!Assessment::judge(combine(&reports).unwrap()).passed());
     }
 
     #[test]

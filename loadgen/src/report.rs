@@ -239,7 +239,7 @@ impl Report {
         warnings(self.interrupted, &self.scheduling)
     }
 
-    /// The lines of the text report between the story and the verdict.
+    /// The lines of the text report between the story and the assessment.
     pub(crate) fn conclusion(&self) -> String {
         let figures = self.key_figures().into_iter();
         let lines = figures.map(figure_line);

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::args::{Common, Scenario};
+use crate::assessment::Assessment;
 use crate::capacity::Capacity;
 use crate::chaos::{Chaos, leader};
 use crate::checker::{Disturbance, HistoryChecker, Pending, QueueChecker};
@@ -23,7 +24,6 @@ use crate::saturation::{Load, Meter, Schedule};
 use crate::scheduling::Probe;
 use crate::signals::Signals;
 use crate::stats::{RELEASE_UNKNOWN, Stats};
-use crate::verdict::Verdict;
 use crate::workloads::{self, Crowd, Keys};
 
 const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -57,7 +57,7 @@ const CHECKED: [&str; 5] = [
 ///
 /// # Errors
 ///
-/// Fails if the run cannot start. Later failures are part of the verdict.
+/// Fails if the run cannot start. Later failures are part of the assessment.
 pub async fn run(
     scenario: &Scenario,
     target: &Target,
@@ -66,7 +66,7 @@ pub async fn run(
     history: Option<Writer>,
     signals: &Signals,
     progress: &Progress,
-) -> Result<Verdict, String> {
+) -> Result<Assessment, String> {
     let common = scenario.common();
     let shares = target.shares(common.connections);
     connect::raise_file_limit(shares.iter().sum())?;
@@ -260,7 +260,7 @@ pub async fn run(
     if oversold > 0 {
         violation_examples.push(format!("oversold: {oversold} seats were sold twice"));
     }
-    let mut verdict = Verdict::judge(Report {
+    let mut assessment = Assessment::judge(Report {
         scheduling,
         service,
         connections,
@@ -282,18 +282,18 @@ pub async fn run(
     error
         .into_iter()
         .chain(history_error)
-        .for_each(|it| verdict.fail(it));
+        .for_each(|it| assessment.fail(it));
     let (stall_ms, max) = (summary.longest_stall_ms.ceil() as u64, common.stall_at_most);
-    verdict.limit(stall_ms, "ms was the longest stall", "--stall-at-most", max);
+    assessment.limit(stall_ms, "ms was the longest stall", "--stall-at-most", max);
     let max = common.failed_at_most;
-    verdict.limit(
+    assessment.limit(
         summary.failed_calls,
         "calls failed",
         "--failed-at-most",
         max,
     );
     connect::close(clients, shortened(CLOSE_TIMEOUT)).await;
-    Ok(verdict)
+    Ok(assessment)
 }
 
 /// Lets a test of an unresponsive service skip most of a timeout at the end of the run.

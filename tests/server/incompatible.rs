@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use ticketing_core::peers::wire::hello::HELLO_LEN;
-use ticketing_core::peers::wire::{Body, Frame, Hello, Keepalive, Verdict, Versions};
+use ticketing_core::peers::wire::{Body, Decision, Frame, Hello, Keepalive, Versions};
 use ticketing_harness::{Cluster, Result, raw};
 use ticketing_raftlog::{LogIndex, Term};
 
@@ -59,7 +59,7 @@ fn every_status_names_a_peer_whose_frames_cannot_be_decoded() -> Result {
     let redial = || {
         for address in addresses {
             let mut stream = raw::open(address).unwrap();
-            if handshake(&mut stream, &hello, token.as_bytes()) == Some(Verdict::Accepted) {
+            if handshake(&mut stream, &hello, token.as_bytes()) == Some(Decision::Accepted) {
                 stream.write_all(&frame).unwrap();
                 raw::read_until_closed(&mut stream);
             }

@@ -24,13 +24,13 @@ use self::origin::{Origin, target_of};
 pub(crate) use self::rehearsal::{Rehearsal, Second};
 use self::visitor::Visitor;
 use crate::args::{CONNECTIONS_MAX, Output};
+use crate::assessment::{Assessment, Measurements};
 use crate::checker::{NumberChecker, Violations};
 use crate::clock::{now_ns, seconds};
 use crate::progress::Progress;
 use crate::report::Machine;
 use crate::scheduling::Probe;
 use crate::signals::Signals;
-use crate::verdict::{Measurements, Verdict};
 
 pub(crate) const SCENARIO: &str = "waiting-room";
 /// Visitors claim addresses from 198.18.0.0/15, which is reserved for benchmarks (RFC 2544).
@@ -157,15 +157,15 @@ struct Observed {
 /// Runs the workload until the last visitor is done, or until it is interrupted.
 ///
 /// # Errors
-/// Fails if the run cannot start. Later failures are part of the verdict.
+/// Fails if the run cannot start. Later failures are part of the assessment.
 pub async fn run(
     options: &Options,
     signals: &Signals,
     progress: &Progress,
-) -> Result<Verdict, String> {
+) -> Result<Assessment, String> {
     let crowd = match Crowd::new(options) {
         Ok(crowd) => Arc::new(crowd),
-        Err(reason) => return Ok(Verdict::bad_usage(reason)),
+        Err(reason) => return Ok(Assessment::bad_usage(reason)),
     };
     crate::connect::raise_file_limit(options.connections as usize)?;
     let (visitors, url, period_s) = (
@@ -201,7 +201,7 @@ pub async fn run(
     report.finish(measured_s);
     let failures = report.failures(violations.count());
     let failed = report.room_errors.count + report.shop_errors.count;
-    let mut verdict = Verdict::new(Some(Measurements::Room(Box::new(Rehearsal {
+    let mut assessment = Assessment::new(Some(Measurements::Room(Box::new(Rehearsal {
         scenario: SCENARIO,
         url,
         machines: vec![Machine::detect()],
@@ -215,14 +215,14 @@ pub async fn run(
     fatal
         .into_iter()
         .chain(failures)
-        .for_each(|it| verdict.fail(it));
-    verdict.limit(
+        .for_each(|it| assessment.fail(it));
+    assessment.limit(
         failed,
         "requests failed",
         "--failed-at-most",
         options.failed_at_most,
     );
-    Ok(verdict)
+    Ok(assessment)
 }
 
 impl Options {

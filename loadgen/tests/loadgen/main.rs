@@ -1,10 +1,10 @@
 //! End-to-end tests of the `loadgen` binary.
 
+mod assessments;
 mod faulty_servers;
 mod multi_process;
 mod overload;
 mod scenarios;
-mod verdicts;
 mod waiting_room;
 
 use std::io::{BufRead, BufReader};

@@ -43,7 +43,7 @@ pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 /// would pile up on a hung disk.
 pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 
-/// How long an inbound peer connection may take to authenticate, and then to send its verdict.
+/// How long an inbound peer connection may take to authenticate, and then to send its decision.
 pub const PEER_ACCEPT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// `TCP_USER_TIMEOUT` for peer connections. Without it, TCP's retransmission backoff could keep a

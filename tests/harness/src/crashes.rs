@@ -9,7 +9,7 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use crate::process::{EXIT_DIVERGED, EXIT_REJECTED, EXIT_REPLACED};
 use crate::{Process, Signal};
 
-/// A graceful shutdown, and the verdicts that a node's peers deliver while a test waits for them.
+/// A graceful shutdown, and the decisions that a node's peers deliver while a test waits for them.
 const ORDERLY_CODES: [i32; 4] = [0, EXIT_DIVERGED, EXIT_REPLACED, EXIT_REJECTED];
 /// Tests send these on purpose.
 const ORDERLY_SIGNALS: [Signal; 3] = [Signal::KILL, Signal::TERM, Signal::INT];

@@ -2,11 +2,11 @@
 
 use ticketing_core::metrics::health::{Problem, Problems};
 use ticketing_core::peers::wire::hello::{
-    SUPPORTED_VERSIONS, dialer_proof, encode_verdict, parse_verdict, verify_dialer,
+    SUPPORTED_VERSIONS, dialer_proof, encode_decision, parse_decision, verify_dialer,
 };
 use ticketing_core::peers::wire::{
-    AddressesBuffer, Body, CommitAge, CommitAges, Frame, HEADER_BYTES, Hello, Keepalive, Malformed,
-    Parsed, Verdict, Versions, parse,
+    AddressesBuffer, Body, CommitAge, CommitAges, Decision, Frame, HEADER_BYTES, Hello, Keepalive,
+    Malformed, Parsed, Versions, parse,
 };
 use ticketing_core::replica::DiskOpKind;
 use ticketing_raftlog::encode_payload;
@@ -56,12 +56,19 @@ fn add_handshake(format: &mut Format, version: u16) {
         |_| dialer_proof(TOKEN, first, second).into(),
         |bytes| decoded(verify_dialer(TOKEN, first, second, bytes.try_into().ok()?)),
     );
-    let verdicts = |reason| every_variant!(Verdict: Accepted, Refused(reason));
+    let decisions = |reason| every_variant!(Decision: Accepted, Refused(reason));
     format.add(
         "verdict",
-        reasons().into_iter().flat_map(verdicts),
-        |verdict| encode_verdict(TOKEN, first, second, *verdict).into(),
-        |bytes| decoded(parse_verdict(TOKEN, first, second, bytes.try_into().ok()?)?),
+        reasons().into_iter().flat_map(decisions),
+        |decision| encode_decision(TOKEN, first, second, *decision).into(),
+        |bytes| {
+            decoded(parse_decision(
+                TOKEN,
+                first,
+                second,
+                bytes.try_into().ok()?,
+            )?)
+        },
     );
 }
 

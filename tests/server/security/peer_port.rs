@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rustls::ClientConfig;
 use ticketing_core::peers::wire::hello::{
-    HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, encode_verdict,
-    parse_verdict,
+    DECISION_LEN, Decision, HELLO_LEN, Hello, SUPPORTED_VERSIONS, dialer_proof, encode_decision,
+    parse_decision,
 };
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::raw::{open_from, read_until_closed};
@@ -45,21 +45,21 @@ pub fn hello(cluster: &Cluster) -> Hello {
 }
 
 /// Performs the dialing side of the handshake. Returns `None` if the node closes the connection.
-pub fn handshake(wire: &mut dyn Wire, local: &Hello, token: &[u8]) -> Option<Verdict> {
+pub fn handshake(wire: &mut dyn Wire, local: &Hello, token: &[u8]) -> Option<Decision> {
     let mut bytes = [0; HELLO_LEN];
     wire.read_exact(&mut bytes).ok()?;
     let remote = Hello::parse(&bytes).expect("server hello");
     let mut response = local.encode().to_vec();
     response.extend_from_slice(&dialer_proof(token, &remote, local));
     wire.write_all(&response).ok()?;
-    let mut verdict = [0; VERDICT_LEN];
-    wire.read_exact(&mut verdict).ok()?;
-    let verdict = parse_verdict(token, &remote, local, &verdict);
-    if verdict == Some(Verdict::Accepted) {
-        let own = encode_verdict(token, local, &remote, Verdict::Accepted);
+    let mut decision = [0; DECISION_LEN];
+    wire.read_exact(&mut decision).ok()?;
+    let decision = parse_decision(token, &remote, local, &decision);
+    if decision == Some(Decision::Accepted) {
+        let own = encode_decision(token, local, &remote, Decision::Accepted);
         wire.write_all(&own).ok()?;
     }
-    Some(verdict.expect("the node's verdict should have a valid proof"))
+    Some(decision.expect("the node's decision should have a valid proof"))
 }
 
 /// Records a valid handshake and checks that replaying it fails.
@@ -70,10 +70,10 @@ fn check_replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Resul
     let mut sent = Vec::new();
     {
         let mut wire = connect(cluster.peer(0), tls, &mut sent);
-        let verdict = handshake(&mut *wire, &local, token.as_bytes());
+        let decision = handshake(&mut *wire, &local, token.as_bytes());
         assert_eq!(
-            verdict,
-            Some(Verdict::Accepted),
+            decision,
+            Some(Decision::Accepted),
             "the recorded handshake must be valid"
         );
         wait_until("the peer is reported as connected", || {
@@ -142,15 +142,15 @@ fn mutual_tls_requires_a_trusted_certificate() -> Result {
     extend_config(&cluster.node_dir(0), &certificate.peer_section(true))?;
     cluster.start_node(0)?;
     let (local, token) = (hello(&cluster), cluster.token("peer"));
-    let verdict = |presented: Option<&Certificate>| {
+    let decision = |presented: Option<&Certificate>| {
         let mut sent = Vec::new();
         let tls = client_config(&certificate, presented);
         let mut wire = connect(cluster.peer(0), Some(&tls), &mut sent);
         handshake(&mut *wire, &local, token.as_bytes())
     };
-    assert_eq!(verdict(None), None);
-    assert_eq!(verdict(Some(&other)), None);
-    assert_eq!(verdict(Some(&certificate)), Some(Verdict::Accepted));
+    assert_eq!(decision(None), None);
+    assert_eq!(decision(Some(&other)), None);
+    assert_eq!(decision(Some(&certificate)), Some(Decision::Accepted));
     // The node must not send its handshake hello over a connection without TLS.
     let plain = [&local.encode()[..], &[0; 32]].concat();
     let received = replay(cluster.peer(0), &plain);
@@ -172,7 +172,7 @@ fn a_flood_displaces_only_itself_and_hides_no_failure() -> Result {
     let (local, token) = (hello(&cluster), cluster.token("peer"));
     assert_eq!(
         handshake(&mut slow_peer, &local, token.as_bytes()),
-        Some(Verdict::Accepted)
+        Some(Decision::Accepted)
     );
     assert_eq!(
         handshake(&mut open(4), &local, b"not-the-nodes'-token"),

@@ -3,7 +3,7 @@
 use std::fs;
 
 use rustix::process::Signal;
-use ticketing_core::peers::wire::hello::Verdict;
+use ticketing_core::peers::wire::hello::Decision;
 use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::process::{run_to_exit, ticketing};
@@ -76,12 +76,15 @@ fn trace_output_contains_no_secrets() -> Result {
     let local = hello(&cluster);
     let tls = client_config(&certificate, Some(&certificate));
     let mut sent = Vec::new();
-    let verdict = handshake(
+    let decision = handshake(
         &mut *connect(cluster.peer(0), Some(&tls), &mut sent),
         &local,
         secrets[1].as_bytes(),
     );
-    assert!(matches!(verdict, Some(Verdict::Refused(_))), "{verdict:?}");
+    assert!(
+        matches!(decision, Some(Decision::Refused(_))),
+        "{decision:?}"
+    );
     captured += &cli(&[
         "force-release",
         "seat",

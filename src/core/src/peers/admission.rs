@@ -80,8 +80,8 @@ impl Peers {
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
             return self.setup.doorbell.ring();
         }
-        let verdict = transcript.verdict(refusal.as_ref().map(AdmissionError::reason));
-        self.write(id, |out| out.extend(verdict));
+        let decision = transcript.decision(refusal.as_ref().map(AdmissionError::reason));
+        self.write(id, |out| out.extend(decision));
         match refusal {
             None if dialed.is_none() => {
                 self.enter(id, State::Accepted(transcript), PEER_ACCEPT_TIMEOUT);
@@ -176,7 +176,7 @@ impl Peers {
         if *self.routes.entry(node).or_insert(id) == id {
             self.push(Event::Connected(node));
         }
-        // Frames that arrived with the verdict may have filled the small handshake buffer.
+        // Frames that arrived with the decision may have filled the small handshake buffer.
         self.actions.push_back(Action::Read(id));
         self.parse_input(id);
     }

@@ -41,10 +41,10 @@ pub(super) enum State {
     /// Inbound, with the hello that was sent.
     AwaitingProof(Hello),
     /// Outbound.
-    AwaitingVerdict(Transcript),
+    AwaitingDecision(Transcript),
     /// The peer is authenticated, but its identity is not yet saved.
     Checking(Transcript),
-    /// Inbound: this node has accepted the peer, and waits for the peer's verdict.
+    /// Inbound: this node has accepted the peer, and waits for the peer's decision.
     Accepted(Transcript),
     Admitted(PeerIdentity),
     /// Flushes the output, then waits for the peer to close. Input is discarded.

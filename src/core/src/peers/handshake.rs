@@ -1,5 +1,5 @@
 //! The token handshake: the acceptor sends a hello, the dialer replies with a hello and a proof, the
-//! acceptor sends its verdict on the dialer, and the dialer its verdict on the acceptor.
+//! acceptor sends its decision on the dialer, and the dialer its decision on the acceptor.
 
 use sha2::{Digest, Sha256};
 use ticketing_protocol::limits::SLOT_UNKNOWN;
@@ -8,7 +8,7 @@ use ticketing_raftlog::{ClusterId, CommandFormat, NodeId, Term};
 
 use super::connection::State;
 use super::wire::hello::{
-    self, HELLO_LEN, Hello, HelloError, PROOF_LEN, VERDICT_LEN, Verdict, Versions,
+    self, DECISION_LEN, Decision, HELLO_LEN, Hello, HelloError, PROOF_LEN, Versions,
 };
 use super::{ConnectionId, Peers};
 use crate::auth::token::AuthToken;
@@ -48,10 +48,10 @@ impl Transcript {
         (token_offset > 0).then_some((last.term, token_offset))
     }
 
-    /// Encodes this node's verdict on the peer.
-    pub(super) fn verdict(&self, refusal: Option<Reason>) -> [u8; VERDICT_LEN] {
-        let verdict = refusal.map_or(Verdict::Accepted, Verdict::Refused);
-        hello::encode_verdict(self.token.bytes(), &self.own, &self.remote, verdict)
+    /// Encodes this node's decision on the peer.
+    pub(super) fn decision(&self, refusal: Option<Reason>) -> [u8; DECISION_LEN] {
+        let decision = refusal.map_or(Decision::Accepted, Decision::Refused);
+        hello::encode_decision(self.token.bytes(), &self.own, &self.remote, decision)
     }
 }
 
@@ -99,7 +99,7 @@ impl Peers {
             out.extend(own.encode());
             out.extend(hello::dialer_proof(token.bytes(), &remote, &own));
         });
-        self.connection(id).state = State::AwaitingVerdict(Transcript { token, own, remote });
+        self.connection(id).state = State::AwaitingDecision(Transcript { token, own, remote });
         Ok(())
     }
 
@@ -121,21 +121,21 @@ impl Peers {
         self.authenticated(id, Transcript { token, own, remote })
     }
 
-    /// Verifies the peer's verdict on this node.
-    pub(super) fn on_verdict(
+    /// Verifies the peer's decision on this node.
+    pub(super) fn on_decision(
         &mut self,
         id: ConnectionId,
         transcript: Transcript,
-        verdict: &[u8; VERDICT_LEN],
+        decision: &[u8; DECISION_LEN],
     ) -> Result<(), String> {
         let Transcript { token, own, remote } = &transcript;
-        let verdict =
-            hello::parse_verdict(token.bytes(), remote, own, verdict).ok_or(WRONG_TOKEN)?;
+        let decision =
+            hello::parse_decision(token.bytes(), remote, own, decision).ok_or(WRONG_TOKEN)?;
         let (claim, dialed) = (transcript.claim(), self.connection(id).dialed.clone());
         if claim.node_id == self.setup.node_id {
             return Err("this node dialed itself; correct peers.addresses".into());
         }
-        if let Verdict::Refused(reason) = verdict {
+        if let Decision::Refused(reason) = decision {
             if let (Some(address), Reason::DuplicateProcess) = (&dialed, reason) {
                 self.dialer.target(address).deferred();
             }

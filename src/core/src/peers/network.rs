@@ -245,9 +245,9 @@ impl Peers {
                 }
             }
             // The peer is backing off too, and the cause is already logged.
-            (State::AwaitingVerdict(transcript), CloseReason::Io(_))
+            (State::AwaitingDecision(transcript), CloseReason::Io(_))
                 if self.incompatibility(transcript.claim().node_id).is_some() => {}
-            (State::AwaitingVerdict(_), CloseReason::Io(_)) => self.handshake_failed(
+            (State::AwaitingDecision(_), CloseReason::Io(_)) => self.handshake_failed(
                 dialed,
                 "the peer closed the connection without a reply; it has a different peer token or \
                  is busy",
@@ -259,7 +259,7 @@ impl Peers {
             (State::AwaitingHello(_), CloseReason::Io(error)) => {
                 self.dial_failed(dialed, &format!("handshake failed: {error}"));
             }
-            (State::AwaitingHello(_) | State::AwaitingVerdict(_), CloseReason::TimedOut) => {
+            (State::AwaitingHello(_) | State::AwaitingDecision(_), CloseReason::TimedOut) => {
                 let cause = "the handshake timed out; the peer or its disk is stalled, or only one side uses TLS";
                 self.dial_failed(dialed, cause);
             }
@@ -342,9 +342,9 @@ impl Peers {
                 let (reply, own) = (input.take::<DIALER_REPLY_LEN>()?, *own);
                 self.on_proof(id, own, reply.first_chunk()?, reply.last_chunk()?)
             }
-            State::AwaitingVerdict(transcript) | State::Accepted(transcript) => {
-                let (verdict, transcript) = (input.take()?, transcript.clone());
-                self.on_verdict(id, transcript, &verdict)
+            State::AwaitingDecision(transcript) | State::Accepted(transcript) => {
+                let (decision, transcript) = (input.take()?, transcript.clone());
+                self.on_decision(id, transcript, &decision)
             }
             State::Closing { .. } => {
                 input.consume(input.unread().len());

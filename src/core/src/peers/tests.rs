@@ -47,15 +47,15 @@ fn save(peers: &mut Peers) {
 }
 
 /// Completes a handshake that [`authenticate`] began.
-fn exchange_verdicts(dialer: &mut Peers, acceptor: &mut Peers, id: ConnectionId) {
+fn exchange_decisions(dialer: &mut Peers, acceptor: &mut Peers, id: ConnectionId) {
     save(acceptor);
     transfer((acceptor, id), (dialer, DIALED), 1);
     save(dialer);
     transfer((dialer, DIALED), (acceptor, id), 1);
 }
 
-fn verdict(peers: &Peers, id: ConnectionId) -> Option<Result<(), Reason>> {
-    peers.admission(id).map(|(_, verdict)| verdict)
+fn decision(peers: &Peers, id: ConnectionId) -> Option<Result<(), Reason>> {
+    peers.admission(id).map(|(_, decision)| decision)
 }
 
 fn is_closed(peers: &Peers, id: ConnectionId) -> bool {
@@ -99,9 +99,9 @@ fn concurrent_handshakes_admit_one_process() {
     let mut original = node(1, 1);
     let first = authenticate(&mut original, &mut peers);
     let copy = authenticate(&mut node(1, 2), &mut peers);
-    exchange_verdicts(&mut original, &mut peers, first);
-    assert_eq!(verdict(&peers, first), Some(Ok(())));
-    assert_eq!(verdict(&peers, copy), Some(Err(Reason::DuplicateProcess)));
+    exchange_decisions(&mut original, &mut peers, first);
+    assert_eq!(decision(&peers, first), Some(Ok(())));
+    assert_eq!(decision(&peers, copy), Some(Err(Reason::DuplicateProcess)));
 
     peers.tick(PEER_SILENT_MS * 1_000);
     let restarted = authenticate(&mut node(1, 2), &mut peers);
@@ -112,11 +112,14 @@ fn concurrent_handshakes_admit_one_process() {
         ErrorKind::UnexpectedEof.into(),
     );
     let stale = authenticate(&mut node(1, 1), &mut peers);
-    assert_eq!(verdict(&peers, stale), Some(Err(Reason::StaleStartCounter)));
+    assert_eq!(
+        decision(&peers, stale),
+        Some(Err(Reason::StaleStartCounter))
+    );
 
     let mut own = node(1, 1);
     let twin = authenticate(&mut node(1, 2), &mut own);
-    assert_eq!(verdict(&own, twin), Some(Err(Reason::DuplicateProcess)));
+    assert_eq!(decision(&own, twin), Some(Err(Reason::DuplicateProcess)));
 }
 
 #[test]
@@ -124,12 +127,12 @@ fn a_starting_node_waits_for_each_reachable_peer() {
     let (mut peer, mut first, mut second) = (node(0, 1), node(1, 1), node(1, 2));
     let id = authenticate(&mut first, &mut peer);
     assert_eq!(first.quarantine(), Some(Quarantine::Starting));
-    exchange_verdicts(&mut first, &mut peer, id);
+    exchange_decisions(&mut first, &mut peer, id);
     assert_eq!(first.quarantine(), None);
 
     // The peer cannot judge a second process while the first is alive.
     let id = authenticate(&mut second, &mut peer);
-    exchange_verdicts(&mut second, &mut peer, id);
+    exchange_decisions(&mut second, &mut peer, id);
     assert_eq!(second.quarantine(), Some(Quarantine::Starting));
     second.tick(crate::limits::PEER_REDIAL_MAX_MS * 1_000);
     second.closed(
@@ -157,7 +160,7 @@ fn a_dialer_refuses_too() {
     dialer.register(&seen).unwrap();
     let mut wiped = node(0, 1);
     let id = authenticate(&mut dialer, &mut wiped);
-    exchange_verdicts(&mut dialer, &mut wiped, id);
+    exchange_decisions(&mut dialer, &mut wiped, id);
     let refused = Quarantine::Refused(NODES[1], Reason::IncarnationMismatch);
     assert_eq!(wiped.quarantine(), Some(refused));
     assert!(!wiped.is_connected(NODES[1]));
@@ -183,7 +186,7 @@ fn send_timeout_doubles_only_if_the_peer_was_still_sending() {
     for (silent_ms, timeout_s) in [(0, 2), (PEER_SILENT_MS, 1)] {
         let (mut dialer, mut peers) = (node(1, 1), node(0, 1));
         let id = authenticate(&mut dialer, &mut peers);
-        exchange_verdicts(&mut dialer, &mut peers, id);
+        exchange_decisions(&mut dialer, &mut peers, id);
         peers.closed(silent_ms * 1_000, id, ErrorKind::TimedOut.into());
         assert_eq!(peers.send_timeout().as_secs(), timeout_s);
         peers.tick(crate::limits::PEER_SEND_BACKOFF_MS * 1_000);
@@ -198,7 +201,7 @@ fn a_failed_save_admits_no_peer() {
         let id = authenticate(&mut node(1, 1), &mut peers);
         assert!(peers.poll_disk_op().is_some());
         let result = peers.disk_done(0, DiskDone::Registry(Err(error.into())));
-        assert_eq!((result.is_err(), verdict(&peers, id)), (is_fatal, None));
+        assert_eq!((result.is_err(), decision(&peers, id)), (is_fatal, None));
     }
 }
 
@@ -255,7 +258,7 @@ fn saves_progress_less_often_on_a_slow_disk() {
 fn bounds_output_and_input() {
     let (mut sender, mut receiver) = (node(0, 1), node(1, 1));
     let id = authenticate(&mut receiver, &mut sender);
-    exchange_verdicts(&mut receiver, &mut sender, id);
+    exchange_decisions(&mut receiver, &mut sender, id);
     while receiver.event_bytes < PEER_INPUT_BYTES {
         (0..PEER_OUTPUT_BYTES / 100).for_each(|_| sender.send(NODES[1], Term(1), FRAME));
         assert!(sender.output(id).len().abs_diff(PEER_OUTPUT_BYTES) < 200);

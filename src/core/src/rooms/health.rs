@@ -35,12 +35,12 @@ pub(super) struct Health {
     failures_in_a_row: u32,
     /// The connection that reported the last of those failures.
     last_failed: u64,
-    verdict: Verdict,
+    finding: Finding,
 }
 
 /// The conclusion from the sequence of results.
 #[derive(Clone, Copy, Debug, Default)]
-enum Verdict {
+enum Finding {
     /// This leader has too few results, so the record's suspension stands.
     #[default]
     Unknown,
@@ -131,7 +131,7 @@ impl Health {
             (it.reported_ms, it.latest, it.failures_in_a_row) = (now_ms, None, 0);
         }
         self.failures_in_a_row = 0;
-        self.verdict = Verdict::Unknown;
+        self.finding = Finding::Unknown;
     }
 
     /// Returns the failure for which calls should be suspended, or `None` if they should run. Returns `current`
@@ -141,11 +141,11 @@ impl Health {
         check: &HealthCheck,
         current: Option<HealthFailure>,
     ) -> Option<HealthFailure> {
-        match self.verdict {
+        match self.finding {
             _ if check.url.is_empty() => None,
-            Verdict::Unknown => current.filter(|_| !bug::FailoverEndsSuspension.injected()),
-            Verdict::Healthy => None,
-            Verdict::Failing(failure) => Some(failure),
+            Finding::Unknown => current.filter(|_| !bug::FailoverEndsSuspension.injected()),
+            Finding::Healthy => None,
+            Finding::Failing(failure) => Some(failure),
         }
     }
 
@@ -188,7 +188,7 @@ impl Health {
     ) {
         if own_failures == 0 {
             self.failures_in_a_row = 0;
-            self.verdict = Verdict::Healthy;
+            self.finding = Finding::Healthy;
             return;
         }
         // An overdue result says nothing about the shop.
@@ -209,7 +209,7 @@ impl Health {
         if (self.failures_in_a_row >= HEALTH_FAILURES || bug::SuspendsAtFirstFailure.injected())
             && let Some(failure) = furthest
         {
-            self.verdict = Verdict::Failing(failure);
+            self.finding = Finding::Failing(failure);
         }
     }
 

@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use ticketing_client::Client;
 use ticketing_core::peers::wire::hello::{
-    HELLO_LEN, SUPPORTED_VERSIONS, VERDICT_LEN, dialer_proof, parse_verdict,
+    DECISION_LEN, HELLO_LEN, SUPPORTED_VERSIONS, dialer_proof, parse_decision,
 };
-use ticketing_core::peers::wire::{Hello, Verdict, Versions};
+use ticketing_core::peers::wire::{Decision, Hello, Versions};
 use ticketing_harness::TIMEOUT;
 use ticketing_raftlog::admission::Reason;
 use ticketing_raftlog::raft::EntryId;
@@ -94,25 +94,25 @@ fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
         oldest: newest + 1,
         more: 0,
     };
-    let verdict = handshake(cluster, overlapping)?;
-    if verdict != Some(Verdict::Refused(Reason::OtherCluster)) {
+    let decision = handshake(cluster, overlapping)?;
+    if decision != Some(Decision::Refused(Reason::OtherCluster)) {
         return Err(format!(
             "a peer with compatible versions ({overlapping}) should get as far as the cluster \
-             ID check, but got {verdict:?}"
+             ID check, but got {decision:?}"
         ));
     }
     match handshake(cluster, disjoint)? {
         None => Ok(()),
-        verdict => Err(format!(
+        decision => Err(format!(
             "a peer with unsupported versions ({disjoint}) should be disconnected, but got \
-             {verdict:?}"
+             {decision:?}"
         )),
     }
 }
 
 /// Handshakes with slot 0 using the right peer token but another cluster ID. Returns `None` if the
 /// node disconnects without accepting or rejecting the handshake.
-fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, String> {
+fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Decision>, String> {
     let failed =
         |error: std::io::Error| format!("I/O error during the peer handshake with node 0: {error}");
     let token = fs::read(cluster.node_dir(0).join("peer.token")).map_err(failed)?;
@@ -140,9 +140,9 @@ fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, S
     let mut reply = local.encode().to_vec();
     reply.extend(dialer_proof(token, &remote, &local));
     stream.write_all(&reply).map_err(failed)?;
-    let mut verdict = [0; VERDICT_LEN];
-    Ok(match stream.read_exact(&mut verdict) {
-        Ok(()) => parse_verdict(token, &remote, &local, &verdict),
+    let mut decision = [0; DECISION_LEN];
+    Ok(match stream.read_exact(&mut decision) {
+        Ok(()) => parse_decision(token, &remote, &local, &decision),
         Err(_) => None,
     })
 }

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use ticketing_core::fatal::FatalError;
-use ticketing_core::peers::wire::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
+use ticketing_core::peers::wire::hello::{DECISION_LEN, DIALER_REPLY_LEN, HELLO_LEN};
 use ticketing_core::peers::wire::{Body, Parsed, parse};
 use ticketing_core::peers::{self, ConnectionId};
 use ticketing_core::replica::{Action, DiskDone, DiskOp, DiskOpKind, RaftEvent};
@@ -302,7 +302,7 @@ impl Sim {
         let peers = self.process(host).peers();
         let output = peers.output(id).to_vec();
         peers.written(id, output.len());
-        let handshake_bytes = [DIALER_REPLY_LEN, HELLO_LEN][socket % 2] + VERDICT_LEN;
+        let handshake_bytes = [DIALER_REPLY_LEN, HELLO_LEN][socket % 2] + DECISION_LEN;
         let sent_bytes = &mut self.sockets[socket].sent_bytes;
         let (handshake, mut frames) = output.split_at(
             handshake_bytes

@@ -15,7 +15,7 @@ impl Link {
     fn new() -> Self {
         let (mut dialer, mut acceptor) = (node(1, 1), node(0, 1));
         let accepted = authenticate(&mut dialer, &mut acceptor);
-        exchange_verdicts(&mut dialer, &mut acceptor, accepted);
+        exchange_decisions(&mut dialer, &mut acceptor, accepted);
         let mut link = Self {
             dialer,
             acceptor,
@@ -125,14 +125,14 @@ fn an_incompatible_process_has_to_wait_but_a_new_one_is_admitted_at_once() {
     peers.tick(PEER_INCOMPATIBLE_RETRY_MS * 1_000);
     let mut same = node(1, 1);
     let retry = authenticate(&mut same, peers);
-    exchange_verdicts(&mut same, peers, retry);
+    exchange_decisions(&mut same, peers, retry);
     assert!(peers.is_connected(NODES[1]));
     assert!(!peers.has_working_link(NODES[1]), "nothing proves a repair");
     inject(peers, retry, &longer_keepalive());
 
     let mut restarted = node(1, 2);
     let id = authenticate(&mut restarted, peers);
-    exchange_verdicts(&mut restarted, peers, id);
+    exchange_decisions(&mut restarted, peers, id);
     assert!(peers.has_working_link(NODES[1]));
 }
 

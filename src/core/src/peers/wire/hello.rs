@@ -2,8 +2,8 @@
 //!
 //! 1. The acceptor sends its [`Hello`].
 //! 2. The dialer sends its own hello and a proof (an HMAC) over both.
-//! 3. The acceptor sends its [`Verdict`] and a proof over both hellos and the verdict.
-//! 4. If it was accepted, the dialer sends its own verdict in the same way.
+//! 3. The acceptor sends its [`Decision`] and a proof over both hellos and the decision.
+//! 4. If it was accepted, the dialer sends its own decision in the same way.
 //!
 //! Nonces prevent replay, and separate HMAC domains prevent reflection. Refusals are authenticated
 //! too, so an attacker cannot convince a node that it was replaced. An invalid proof closes the
@@ -30,8 +30,8 @@ pub const START_HISTORY_LEN: usize = 32;
 pub const PROOF_LEN: usize = 32;
 /// Size of the dialer's hello and proof, in bytes.
 pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
-/// Size of a verdict and its proof, in bytes.
-pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
+/// Size of a decision and its proof, in bytes.
+pub const DECISION_LEN: usize = 1 + PROOF_LEN;
 pub const NONCE_LEN: usize = 32;
 /// The peer protocol versions that this binary supports. They have the same frames. Version 2 adds commands of
 /// [`CommandFormat::V2`] to the entries and snapshots in them.
@@ -39,7 +39,7 @@ pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 1 };
 
 const MAGIC: [u8; 8] = *b"TCKPEER1";
 const DIALER_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
-const VERDICT_DOMAIN: [u8; 16] = *b"TCK/PEER/VERDICT";
+const DECISION_DOMAIN: [u8; 16] = *b"TCK/PEER/VERDICT";
 
 /// A contiguous range of peer protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,14 +141,14 @@ pub enum HelloError {
 
 /// One node's decision about the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Decision {
     /// The node is admitted. Frames follow once both nodes have sent this.
     Accepted,
     /// The connection is closed after this.
     Refused(Reason),
 }
 
-impl Verdict {
+impl Decision {
     pub(super) const ALL: [Self; 9] = [
         Self::Accepted,
         Self::Refused(Reason::OtherCluster),
@@ -287,33 +287,33 @@ pub fn verify_dialer(
     dialer_proof(token, acceptor, dialer).ct_eq(claimed).into()
 }
 
-/// Encodes a verdict and its proof. Send it only after the receiver has authenticated itself.
+/// Encodes a decision and its proof. Send it only after the receiver has authenticated itself.
 #[must_use]
-pub fn encode_verdict(
+pub fn encode_decision(
     token: &[u8],
     sender: &Hello,
     receiver: &Hello,
-    verdict: Verdict,
-) -> [u8; VERDICT_LEN] {
-    let byte = [verdict.to_byte()];
-    let mut bytes = [0; VERDICT_LEN];
+    decision: Decision,
+) -> [u8; DECISION_LEN] {
+    let byte = [decision.to_byte()];
+    let mut bytes = [0; DECISION_LEN];
     bytes[..1].copy_from_slice(&byte);
-    bytes[1..].copy_from_slice(&proof(token, &VERDICT_DOMAIN, sender, receiver, &byte));
+    bytes[1..].copy_from_slice(&proof(token, &DECISION_DOMAIN, sender, receiver, &byte));
     bytes
 }
 
-/// Parses the verdict; `None` if the proof or verdict byte is invalid.
+/// Parses the decision; `None` if the proof or decision byte is invalid.
 #[must_use]
-pub fn parse_verdict(
+pub fn parse_decision(
     token: &[u8],
     sender: &Hello,
     receiver: &Hello,
-    bytes: &[u8; VERDICT_LEN],
-) -> Option<Verdict> {
+    bytes: &[u8; DECISION_LEN],
+) -> Option<Decision> {
     let (byte, claimed) = bytes.split_first_chunk::<1>()?;
-    let expected = proof(token, &VERDICT_DOMAIN, sender, receiver, byte);
+    let expected = proof(token, &DECISION_DOMAIN, sender, receiver, byte);
     let is_authentic: bool = expected[..].ct_eq(claimed).into();
-    Verdict::from_byte(byte[0]).filter(|_| is_authentic)
+    Decision::from_byte(byte[0]).filter(|_| is_authentic)
 }
 
 fn proof(
@@ -321,13 +321,13 @@ fn proof(
     domain: &[u8; 16],
     first: &Hello,
     second: &Hello,
-    verdict: &[u8],
+    decision: &[u8],
 ) -> [u8; PROOF_LEN] {
     let mut mac =
         Hmac::<Sha256>::new_from_slice(token).expect("HMAC should accept a key of any length");
     mac.update(domain);
     mac.update(&first.encode());
     mac.update(&second.encode());
-    mac.update(verdict);
+    mac.update(decision);
     mac.finalize().into_bytes().into()
 }

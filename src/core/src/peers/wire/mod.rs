@@ -17,4 +17,4 @@ pub use addresses::{Addresses, AddressesBuffer};
 pub use body::{Body, DiskWaits, Keepalive};
 pub use commit_ages::{CommitAge, CommitAges};
 pub use frame::{Frame, HEADER_BYTES, Malformed, Parsed, parse};
-pub use hello::{Hello, HelloError, Verdict, Versions};
+pub use hello::{Decision, Hello, HelloError, Versions};

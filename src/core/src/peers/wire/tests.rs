@@ -17,7 +17,8 @@ use ticketing_raftlog::{LogIndex, NodeId, Term, encode_payload};
 use super::addresses::LISTED_NODES_MAX;
 use super::body::KINDS;
 use super::hello::{
-    HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict, verify_dialer,
+    DECISION_LEN, HELLO_LEN, PROOF_LEN, dialer_proof, encode_decision, parse_decision,
+    verify_dialer,
 };
 use super::*;
 use crate::fencing::Noop;
@@ -499,26 +500,26 @@ fn proofs_bind_token_direction_and_hellos() {
         assert!(!verify_dialer(TOKEN, &acceptor, &dialer, &changed));
     }
 
-    for verdict in Verdict::ALL {
-        let bytes = encode_verdict(TOKEN, &acceptor, &dialer, verdict);
-        let parsed = parse_verdict(TOKEN, &acceptor, &dialer, &bytes);
-        assert_eq!(parsed, Some(verdict));
-        assert_eq!(parse_verdict(b"another", &acceptor, &dialer, &bytes), None);
-        // The acceptor's own verdict must not pass as the dialer's.
-        assert_eq!(parse_verdict(TOKEN, &dialer, &acceptor, &bytes), None);
-        for at in 0..VERDICT_LEN {
+    for decision in Decision::ALL {
+        let bytes = encode_decision(TOKEN, &acceptor, &dialer, decision);
+        let parsed = parse_decision(TOKEN, &acceptor, &dialer, &bytes);
+        assert_eq!(parsed, Some(decision));
+        assert_eq!(parse_decision(b"another", &acceptor, &dialer, &bytes), None);
+        // The acceptor's own decision must not pass as the dialer's.
+        assert_eq!(parse_decision(TOKEN, &dialer, &acceptor, &bytes), None);
+        for at in 0..DECISION_LEN {
             let mut changed = bytes;
             changed[at] ^= 1;
             assert_eq!(
-                parse_verdict(TOKEN, &acceptor, &dialer, &changed),
+                parse_decision(TOKEN, &acceptor, &dialer, &changed),
                 None,
-                "a tampered verdict must be rejected"
+                "a tampered decision must be rejected"
             );
         }
         // Echoing the dialer's proof back must not pass as the acceptor's proof.
         let mut reflected = bytes;
         reflected[1..].copy_from_slice(&proof);
-        assert_eq!(parse_verdict(TOKEN, &acceptor, &dialer, &reflected), None);
+        assert_eq!(parse_decision(TOKEN, &acceptor, &dialer, &reflected), None);
     }
 }
 

@@ -26,7 +26,7 @@ pub(crate) struct Hashes {
 
 /// The result of comparing the hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum Comparison {
     /// The hashes agree, or too few are known.
     Continue,
     /// This node's state hash differs from that of a majority that includes the leader.
@@ -84,20 +84,20 @@ impl Hashes {
     /// leadership. The error is the reason why this node must exit.
     pub(super) fn check(&mut self, own: NodeId, core: &Core) -> Result<Option<Input>, String> {
         match self.compare(own, core.leader(), &core.config().config) {
-            Verdict::Continue => Ok(None),
-            Verdict::Diverged { index, own, others } => Err(format!(
+            Comparison::Continue => Ok(None),
+            Comparison::Diverged { index, own, others } => Err(format!(
                 "lock state diverged at index {index}: this node's hash is {own:032x}, the \
                  majority's is {others:032x}; keep the data directory for inspection, report this \
                  bug, and replace the node"
             )),
-            Verdict::LeaderDiverged { index } => {
+            Comparison::LeaderDiverged { index } => {
                 tracing::error!(
                     %index,
                     "this leader's lock state differs from the majority's; transferring leadership"
                 );
                 Ok(Some(Input::TransferForShutdown))
             }
-            Verdict::NoMajority { index } => {
+            Comparison::NoMajority { index } => {
                 tracing::error!(
                     %index,
                     "lock state diverged and no majority agrees; no more locks will be granted; \
@@ -109,8 +109,8 @@ impl Hashes {
         }
     }
 
-    /// Compares the nodes' state hashes at each log index that has no verdict yet.
-    fn compare(&mut self, own: NodeId, leader: Option<NodeId>, config: &Config) -> Verdict {
+    /// Compares the nodes' state hashes at each log index that has no comparison yet.
+    fn compare(&mut self, own: NodeId, leader: Option<NodeId>, config: &Config) -> Comparison {
         for (&index, reports) in self
             .reports
             .iter_mut()
@@ -135,7 +135,7 @@ impl Hashes {
                 Some(hash) if hash == mine => reports.decided = true,
                 Some(hash) if leader.and_then(of) == Some(hash) => {
                     reports.decided = true;
-                    return Verdict::Diverged {
+                    return Comparison::Diverged {
                         index,
                         own: mine,
                         others: hash,
@@ -144,18 +144,18 @@ impl Hashes {
                 // This node is the leader, but its state differs from the majority's. It transfers
                 // leadership now, and exits once the new leader is known to agree with the
                 // majority.
-                Some(_) if leader == Some(own) => return Verdict::LeaderDiverged { index },
+                Some(_) if leader == Some(own) => return Comparison::LeaderDiverged { index },
                 // This node's hash differs from the majority's. Do not exit until the leader is
                 // known to agree with the majority.
                 Some(_) => {}
                 None if all_reported => {
                     reports.decided = true;
-                    return Verdict::NoMajority { index };
+                    return Comparison::NoMajority { index };
                 }
                 None => {}
             }
         }
-        Verdict::Continue
+        Comparison::Continue
     }
 }
 
@@ -173,7 +173,7 @@ mod tests {
         Config::new(&[1, 2, 3].map(node), &[node(4)]).expect("three voters")
     }
 
-    fn decided(own: u8, leader: Option<u8>, reported: &[(u8, u128)]) -> Verdict {
+    fn decided(own: u8, leader: Option<u8>, reported: &[(u8, u128)]) -> Comparison {
         let mut hashes = Hashes::default();
         for &(by, hash) in reported {
             hashes.record(node(by), AT, hash);
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn diverges_only_from_a_majority_with_the_leader() {
-        let wrong = Verdict::Diverged {
+        let wrong = Comparison::Diverged {
             index: AT,
             own: 8,
             others: 7,
@@ -191,27 +191,27 @@ mod tests {
         assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7), (3, 7)]), wrong);
         assert_eq!(
             decided(2, Some(2), &[(1, 8), (2, 7), (3, 7)]),
-            Verdict::Continue
+            Comparison::Continue
         );
         // A node counts as diverged only if the leader is known and a majority of voters agree on a
         // different hash. Node 4 is a learner and does not count toward that majority.
-        assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7)]), Verdict::Continue);
+        assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7)]), Comparison::Continue);
         assert_eq!(
             decided(1, Some(2), &[(1, 8), (2, 7), (4, 7)]),
-            Verdict::Continue
+            Comparison::Continue
         );
         assert_eq!(
             decided(1, Some(3), &[(1, 8), (2, 7), (4, 7)]),
-            Verdict::Continue
+            Comparison::Continue
         );
         assert_eq!(
             decided(1, None, &[(1, 8), (2, 7), (3, 7)]),
-            Verdict::Continue
+            Comparison::Continue
         );
         // A learner can diverge too.
         assert_eq!(decided(4, Some(2), &[(4, 8), (2, 7), (3, 7)]), wrong);
         // Divergence cannot be reported until this node has computed its own state hash.
-        assert_eq!(decided(1, Some(2), &[(2, 7), (3, 7)]), Verdict::Continue);
+        assert_eq!(decided(1, Some(2), &[(2, 7), (3, 7)]), Comparison::Continue);
     }
 
     #[test]
@@ -221,11 +221,11 @@ mod tests {
             hashes.record(node(by), AT, hash);
         }
         let mut compare = |leader| hashes.compare(node(1), Some(node(leader)), &config());
-        let wrong_leader = Verdict::LeaderDiverged { index: AT };
+        let wrong_leader = Comparison::LeaderDiverged { index: AT };
         assert_eq!([compare(1), compare(1)], [wrong_leader; 2]);
         assert_eq!(
             compare(2),
-            Verdict::Diverged {
+            Comparison::Diverged {
                 index: AT,
                 own: 8,
                 others: 7
@@ -238,9 +238,9 @@ mod tests {
         let reported = [(1, 6), (2, 7), (3, 8)];
         assert_eq!(
             decided(1, Some(2), &reported),
-            Verdict::NoMajority { index: AT }
+            Comparison::NoMajority { index: AT }
         );
-        assert_eq!(decided(1, Some(2), &reported[..2]), Verdict::Continue);
+        assert_eq!(decided(1, Some(2), &reported[..2]), Comparison::Continue);
     }
 
     #[test]

@@ -4,8 +4,8 @@
 mod hex_blocks;
 
 use self::hex_blocks::Document;
-use crate::peers::wire::hello::{HELLO_LEN, dialer_proof, encode_verdict, parse_verdict};
-use crate::peers::wire::{Frame, Hello, Parsed, Verdict, parse};
+use crate::peers::wire::hello::{HELLO_LEN, dialer_proof, encode_decision, parse_decision};
+use crate::peers::wire::{Decision, Frame, Hello, Parsed, parse};
 
 const DOCUMENT: Document = Document(include_str!(
     "../../../../../../docs/reference/peer-protocol.md"
@@ -46,11 +46,11 @@ fn handshake_example_is_valid() {
         dialer_reply[HELLO_LEN..],
         dialer_proof(&token, &acceptor, &dialer)
     );
-    let verdict = DOCUMENT.example("verdict");
-    let accepted = encode_verdict(&token, &acceptor, &dialer, Verdict::Accepted);
-    assert_eq!(verdict, accepted);
+    let decision = DOCUMENT.example("decision");
+    let accepted = encode_decision(&token, &acceptor, &dialer, Decision::Accepted);
+    assert_eq!(decision, accepted);
     assert_eq!(
-        parse_verdict(&token, &acceptor, &dialer, &accepted),
-        Some(Verdict::Accepted)
+        parse_decision(&token, &acceptor, &dialer, &accepted),
+        Some(Decision::Accepted)
     );
 }

@@ -1,4 +1,4 @@
-//! How an invocation of `loadgen` ended. The exit code and every output derive from one [`Verdict`].
+//! How an invocation of `loadgen` ended. The exit code and every output derive from one [`Assessment`].
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -29,7 +29,7 @@ impl From<Status> for u8 {
     }
 }
 
-/// Where a verdict goes.
+/// Where an assessment goes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Outputs<'a> {
     pub html: Option<&'a Path>,
@@ -40,7 +40,7 @@ pub struct Outputs<'a> {
 
 /// Whether the invocation passed, every reason why not, and its measurements if it has any.
 #[derive(Debug, Serialize)]
-pub struct Verdict {
+pub struct Assessment {
     passed: bool,
     exit_code: Status,
     failures: Vec<String>,
@@ -57,7 +57,7 @@ pub(crate) enum Measurements {
     Room(Box<Rehearsal>),
 }
 
-impl Verdict {
+impl Assessment {
     /// Fails a run that had a violation or lost the service. A search that loadgen limited is inconclusive.
     #[must_use]
     pub fn judge(report: Report) -> Self {
@@ -66,26 +66,26 @@ impl Verdict {
             .capacity
             .as_ref()
             .and_then(Capacity::why_inconclusive);
-        let mut verdict = Self::new(Some(Measurements::Locks(report.into())));
+        let mut assessment = Self::new(Some(Measurements::Locks(report.into())));
         if let Some(reason) = inconclusive {
-            verdict.fail(reason);
-            verdict.exit_code = Status::Inconclusive;
+            assessment.fail(reason);
+            assessment.exit_code = Status::Inconclusive;
         }
         if violations > 0 {
-            verdict.fail(format!("{violations} violations"));
+            assessment.fail(format!("{violations} violations"));
         }
         if lost_service {
-            verdict.fail("the service stopped replying; check the servers' logs".to_owned());
+            assessment.fail("the service stopped replying; check the servers' logs".to_owned());
         }
-        verdict
+        assessment
     }
 
     /// A failure without measurements.
     #[must_use]
     pub fn error(reason: String) -> Self {
-        let mut verdict = Self::new(None);
-        verdict.fail(reason);
-        verdict
+        let mut assessment = Self::new(None);
+        assessment.fail(reason);
+        assessment
     }
 
     #[must_use]
@@ -262,14 +262,14 @@ mod tests {
         }
         for (violations, status) in [(0, Status::Inconclusive), (1, Status::Failed)] {
             let capacity = Some(search.clone());
-            let mut verdict = Verdict::judge(Report {
+            let mut assessment = Assessment::judge(Report {
                 capacity,
                 violations,
                 ..Report::default()
             });
-            assert_eq!((verdict.passed(), verdict.status()), (false, status));
-            verdict.fail("cannot write".to_owned());
-            assert_eq!(verdict.status(), Status::Failed);
+            assert_eq!((assessment.passed(), assessment.status()), (false, status));
+            assessment.fail("cannot write".to_owned());
+            assert_eq!(assessment.status(), Status::Failed);
         }
     }
 
@@ -278,9 +278,9 @@ mod tests {
         for slow_machine in [false, true] {
             let mut report = Report::default();
             report.scheduling.slow_machine = slow_machine;
-            let mut verdict = Verdict::judge(report);
-            verdict.limit(1, "calls failed", "--failed-at-most", Some(0));
-            assert_eq!(verdict.headline().contains("short of CPU"), slow_machine);
+            let mut assessment = Assessment::judge(report);
+            assessment.limit(1, "calls failed", "--failed-at-most", Some(0));
+            assert_eq!(assessment.headline().contains("short of CPU"), slow_machine);
         }
     }
 }

@@ -47,12 +47,12 @@ impl Run {
 fn assert_reports(dir: &TempDir, reason: &str) -> Value {
     let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
     let (page, json) = (read("page"), read("json").parse::<Value>().unwrap());
-    let (_, verdict) = page.split_once("verdict failed\">FAILED: ").unwrap();
+    let (_, assessment) = page.split_once("assessment failed\">FAILED: ").unwrap();
     assert!(
-        verdict.split("</p>").next().unwrap().contains(reason),
-        "{verdict}"
+        assessment.split("</p>").next().unwrap().contains(reason),
+        "{assessment}"
     );
-    assert!(!page.contains(PASSED) && !page.contains("verdict passed"));
+    assert!(!page.contains(PASSED) && !page.contains("assessment passed"));
     assert_eq!(json["passed"], false, "{json}");
     assert!(json["failures"].to_string().contains(reason), "{json}");
     json
@@ -231,7 +231,7 @@ async fn slow_machine_is_reported_and_passes() {
 }
 
 #[test]
-fn a_terminal_shows_one_progress_line_and_ends_with_the_verdict() {
+fn a_terminal_shows_one_progress_line_and_ends_with_the_assessment() {
     let server = Server::start(Options::in_memory());
     let terminal = nix::pty::openpty(None, None).unwrap();
     let args = "sale --buyers 60000 --seconds 600 --connect";
