@@ -91,7 +91,7 @@ start_and_suspend() {
 # end_leases HOST...: ends a suspended command's sessions and locks, as their timeout would.
 end_leases() {
 	local host
-	for host; do on_host "$TEST_DIR" "$host" "pkill -f 'ticketing-deploy (hold_lock|steps)\$'"; done
+	for host; do on_host "$TEST_DIR" "$host" "pkill -f 'ticketing-deploy (lock|steps)\$'"; done
 }
 
 leader() { { "$BINARY" deploy status "$INVENTORY" || true; } | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }

@@ -11,7 +11,7 @@ pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const COPY_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Call<'a> {
-    pub(super) function: &'static str,
+    function: &'static str,
     args: Vec<String>,
     upload: &'a [u8],
     pub(super) timeout: Duration,

@@ -85,6 +85,11 @@ impl Reply {
         self.get(name).unwrap_or_default()
     }
 
+    /// Whether there is a frame with this name, even an empty one.
+    pub fn has(&self, name: &'static str) -> bool {
+        self.all(name).next().is_some()
+    }
+
     /// Whether a frame with this name has exactly this text.
     pub fn contains(&self, name: &'static str, text: &str) -> bool {
         self.all(name).any(|found| found == text)

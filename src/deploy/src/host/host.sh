@@ -152,12 +152,6 @@ fail() {
 # checks that `owner` names its run, and holds `step` to keep the owner from changing until it is done. So a run that
 # was killed or suspended can have no effect once the next one has begun to observe.
 
-# Keeps open the ssh connection that the other sessions share.
-hold_connection() {
-	send ready ''
-	await_operator
-}
-
 # hold_lock DIR OWNER WAIT_S: sends the lock's owner afterwards. That is empty if an earlier owner is still in its last
 # step after WAIT_S seconds.
 hold_lock() {

@@ -20,18 +20,14 @@ const QUOTED_LINES_MAX: usize = 2;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Dropping it ends the process, and with that the session on the host.
 pub(super) struct Session {
-    pub process: SshProcess,
+    ssh: Child,
+    /// The bytes for its stdin. While there are none, it gets heartbeats.
+    input: Sender<Vec<u8>>,
     events: Receiver<Event>,
     noise: LastLines,
     stderr: LastLines,
-}
-
-/// Dropping it ends the process, and with that the session on the host.
-pub(super) struct SshProcess {
-    child: Child,
-    /// The bytes for its stdin. While there are none, it gets heartbeats.
-    input: Sender<Vec<u8>>,
 }
 
 /// Why a request has no complete reply. Each `output` has the last lines of noise and of stderr.
@@ -77,7 +73,8 @@ impl Session {
         thread::spawn(move || forward_reply(stdout, &reply_sender));
         thread::spawn(move || forward_stderr(stderr, &stderr_sender));
         Ok(Self {
-            process: SshProcess { child, input },
+            ssh: child,
+            input,
             events,
             noise: LastLines::default(),
             stderr: LastLines::default(),
@@ -93,7 +90,7 @@ impl Session {
         timeout: Duration,
     ) -> Result<Reply, SessionError> {
         // If the writer has ended, so has the output, which says why.
-        let _ = self.process.input.send(request);
+        let _ = self.input.send(request);
         let deadline = Instant::now() + timeout;
         let mut reply = Reply::default();
         loop {
@@ -135,7 +132,7 @@ impl Session {
             self.stderr.push(line);
         }
         loop {
-            match self.process.child.try_wait() {
+            match self.ssh.try_wait() {
                 Ok(Some(status)) => return status.code(),
                 Ok(None) if Instant::now() < deadline => thread::sleep(EXIT_POLL_INTERVAL),
                 _ => return None,
@@ -167,10 +164,10 @@ impl LastLines {
     }
 }
 
-impl Drop for SshProcess {
+impl Drop for Session {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = self.ssh.kill();
+        let _ = self.ssh.wait();
     }
 }
 
@@ -200,8 +197,9 @@ fn write_input(mut stdin: ChildStdin, requests: &Receiver<Vec<u8>>) -> io::Resul
 fn forward_reply(stdout: impl Read, events: &SyncSender<Event>) {
     let mut stdout = BufReader::new(stdout);
     while let Ok(piece) = frames::read_piece(&mut stdout) {
-        // Without a receiver, this goes on reading, because a closed pipe would end a session that is held.
-        let _ = events.send(Event::Stdout(piece));
+        if events.send(Event::Stdout(piece)).is_err() {
+            return;
+        }
     }
     let _ = events.send(Event::StdoutEnd);
 }

@@ -268,6 +268,7 @@ fn the_lock_admits_one_run_and_ends_with_its_connection() {
 
     // The gateway's connection now stands for a run whose lease has ended while it slept.
     drop(node);
+    let mut rival = host.connect();
     assert_eq!(rival.lock("bob", wait), Ok(LockOutcome::Taken));
     let last_owner = Some("bob".to_owned());
     assert_eq!(
