@@ -51,6 +51,9 @@ expect_exit 0 operate_from_laptop deploy
 "$BINARY" lock probe --config "$INVENTORY.cluster/client/client.toml" -- true
 expect_exit 0 operate_from_laptop deploy
 expect_output 'nothing to change'
+long_dir=$TEST_DIR/$(printf '50%%-done-%080d' 0)
+mkdir "$long_dir"
+TMPDIR=$long_dir expect_exit 0 operate cluster-status
 expect_exit 0 operate_from_laptop cluster-status
 ! grep -E 'Welcome|Hello|Authorized' "$TEST_DIR/output" || fail "the output has a login's noise"
 expect_exit 0 operate_from_laptop upgrade BINARY="$TEST_DIR/next"
@@ -66,7 +69,7 @@ expect_exit 0 operate_from_laptop replace-node SLOT=0 HOST=10.99.0.13
 begin_case 'a missing or damaged binary is reported and reinstalled'
 path=$(binary_on 3)
 on_host "$TEST_DIR" 3 "systemctl stop ticketing; truncate -s 1M $path"
-on_host "$TEST_DIR" 1 "rm $path"
+on_host "$TEST_DIR" 1 'rm -r /opt/ticketing'
 expect_exit 2 operate cluster-status
 expect_output 'slot 0 (10.99.0.13) would not start again'
 expect_output 'slot 1 (10.99.0.11) would not start again'

@@ -30,7 +30,8 @@ write_broken_binary "$TEST_DIR/other" '.stored.segment = {oldest: 99, newest: 99
 refused 'it supports version 99 of the segment format' upgrade BINARY="$TEST_DIR/other"
 
 begin_case 'no outage is advised for a binary that would not start after it'
-LC_ALL=C sed 's/peer_protocol/peer_protocoI/g; s/admin_tls/admin_tlz/g' "$BINARY" > "$TEST_DIR/unfit"
+# An optimized build compares a name in pieces of eight bytes.
+LC_ALL=C sed 's/peer_protocol/peer_protocoI/g; s/admin_tl/admin_tz/g' "$BINARY" > "$TEST_DIR/unfit"
 refused 'would not start again' upgrade BINARY="$TEST_DIR/unfit"
 ! grep -q outage "$TEST_DIR/output" || fail 'it advised an outage'
 

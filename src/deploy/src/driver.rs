@@ -21,6 +21,8 @@ const ATTEMPTS_MAX: usize = 8;
 pub(crate) trait World {
     /// Takes the lock of every host that replies, or fails because another run has one.
     fn lock(&mut self) -> Result<(), StepError>;
+    /// Fails if the run has lost a lock that it took, or cannot tell.
+    fn verify_lock(&mut self) -> Result<(), StepError>;
     fn observe(&mut self, targets: &[Target]) -> Hosts;
     fn read_state(&mut self) -> Result<Files, StepError>;
     fn run(&mut self, step: &Step) -> Result<(), StepError>;
@@ -71,24 +73,37 @@ pub(crate) fn run(goal: &Goal, world: &mut impl World) -> Result<(), Error> {
         blocked_since: BTreeMap::new(),
         outage_since: None,
     };
-    if !goal.is_dry_run && !goal.is_status() {
-        run.world
-            .lock()
-            .map_err(|error| run.stopped_by(error.into()))?;
+    if goal.is_dry_run || goal.is_status() {
+        return run.converge();
     }
-    loop {
-        run.observe()?;
-        let plan = run.plan().map_err(|error| run.stopped_by(error))?;
-        if run.follow(&plan)? == Next::Finish {
-            return match plan.incomplete {
-                Some(incomplete) => Err(incomplete.into()),
-                None => Ok(()),
-            };
+    run.world
+        .lock()
+        .map_err(|error| run.stopped_by(error.into()))?;
+    match run.converge() {
+        // A laptop's sleep can look like a timeout, whose advice to rerun the command would then be wrong.
+        Err(error) if error.advises_rerun() => {
+            run.world.verify_lock().map_err(Error::Interrupted)?;
+            Err(error)
         }
+        result => result,
     }
 }
 
 impl<W: World> Run<'_, W> {
+    /// Observes, plans and acts until nothing is left to do.
+    fn converge(&mut self) -> Result<(), Error> {
+        loop {
+            self.observe()?;
+            let plan = self.plan().map_err(|error| self.stopped_by(error))?;
+            if self.follow(&plan)? == Next::Finish {
+                return match plan.incomplete {
+                    Some(incomplete) => Err(incomplete.into()),
+                    None => Ok(()),
+                };
+            }
+        }
+    }
+
     /// Refreshes the hosts' facts, and the duration of any outage. Fails if the run has lost a host's lock.
     fn observe(&mut self) -> Result<(), Error> {
         let is_first = self.hosts.is_empty();

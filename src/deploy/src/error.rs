@@ -121,6 +121,19 @@ pub(crate) enum StepError {
     DataMissing { slot: usize, cause: LocalError },
 }
 
+impl Error {
+    /// Whether the run has stopped halfway, so that its message may tell the operator to repeat the command.
+    pub fn advises_rerun(&self) -> bool {
+        matches!(
+            self,
+            Self::Incomplete(_)
+                | Self::AfterChanges(_)
+                | Self::StepFailed { .. }
+                | Self::WaitedInVain { .. }
+        )
+    }
+}
+
 impl StepError {
     /// Whether the run has lost a host's lock, or its connection and perhaps the lock with it.
     pub fn may_have_lost_lock(&self) -> bool {

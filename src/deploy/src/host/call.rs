@@ -50,7 +50,8 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// The bytes that `read_request` reads. With an `owner`, the function runs only while that has the lock in `lock_dir`.
+    /// The bytes that `read_request` reads. With an `owner`, the function runs only while that has the lock in
+    /// `lock_dir`.
     pub(super) fn request(&self, lock_dir: &str, owner: Option<&str>) -> Vec<u8> {
         let count = self.args.len().to_string();
         let header = [self.function, lock_dir, owner.unwrap_or_default(), &count];

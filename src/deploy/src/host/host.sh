@@ -8,8 +8,13 @@
 # It needs util-linux, systemd and either GNU's coreutils or uutils. Those two disagree on `date +%3N` and `stat %N`,
 # and uutils' `sync FILE` flushes every disk unless it has `--data`.
 
+# A login script may have started another shell in place of our Bash, which must not run this.
+[ "$0" = ticketing-deploy ] || exit 1
+
 # A session ends this long after the operator's last heartbeat, or at once if the connection closes.
 readonly LEASE_S=30
+# The operator has given up an upload by then.
+readonly UPLOAD_S=600
 # Stdin and stdout move to these descriptors, so that no command reads the request or writes into the reply.
 readonly REQUEST=3 REPLY_TO=4
 
@@ -52,7 +57,7 @@ run_request() {
 		exec 2>&1 > /dev/null < /dev/null
 		set -euo pipefail
 		shopt -s inherit_errexit nullglob
-		[[ -z $owner ]] || require_lock "$lock_dir" "$owner"
+		begin_step
 		"$function" "${arguments[@]}"
 	)
 	exit_code=$?
@@ -125,6 +130,8 @@ send_links() {
 download() {
 	local size
 	size=$(stat -L -c %s "$1")
+	# A stalled connection would keep the next run waiting.
+	end_step
 	{
 		printf '\nticketing-frame contents %d\n' "$size"
 		cat "$1"
@@ -133,16 +140,23 @@ download() {
 }
 
 # receive PATH SIZE SHA256: writes the upload to the file. A dropped connection looks like its end.
+#
+# A stalled one must not keep the next run waiting, so the step pauses during the upload. That run would create the file
+# anew, and so not see this one's later writes.
 receive() {
 	local sum
-	head -c "$2" <&"$REQUEST" > "$1"
+	{
+		end_step
+		timeout "$UPLOAD_S" head -c "$2" <&"$REQUEST" || true
+	} > "$1"
+	begin_step
 	sum=$(sha256sum < "$1")
 	[[ $sum == "$3 "* ]] || fail "the upload of $1 is incomplete"
 }
 
-# fail MESSAGE
+# fail MESSAGE...
 fail() {
-	echo "$1" >&2
+	echo "$*" >&2
 	exit 1
 }
 
@@ -171,20 +185,26 @@ hold_lock() {
 	[[ $(< "$dir/owner") != "$owner" ]] || await_operator
 }
 
-# require_lock DIR OWNER: keeps the owner from changing until this shell exits, or else sends the last owner and exits.
-require_lock() {
-	local dir=$1 owner=$2 last_owner='' step_fd
+# Keeps the lock's owner from changing until `end_step` or the function's end. If that is not the request's `owner`,
+# this sends the last one and exits. A request without an owner only reads, and needs no lock.
+begin_step() {
+	local last_owner=''
+	[[ -n $owner ]] || return 0
 	# A reboot has emptied the directory otherwise.
-	if [[ -e $dir/owner ]]; then
-		exec {step_fd}>> "$dir/step"
+	if [[ -e $lock_dir/owner ]]; then
+		exec {step_fd}>> "$lock_dir/step"
 		flock -s "$step_fd"
-		last_owner=$(< "$dir/owner")
-		if [[ $last_owner == "$owner" ]] && is_lease_held "$dir"; then
+		last_owner=$(< "$lock_dir/owner")
+		if [[ $last_owner == "$owner" ]] && is_lease_held "$lock_dir"; then
 			return
 		fi
 	fi
 	send lock_lost "$last_owner"
 	exit 1
+}
+
+end_step() {
+	[[ -z $owner ]] || exec {step_fd}>&-
 }
 
 # is_lease_held DIR
@@ -263,9 +283,14 @@ probe_binaries() {
 	local path sum
 	for path in "$1"/versions/*/ticketing; do
 		[[ -f $path ]] || continue
-		[[ -x $path ]] && sum=$(sha256sum < "$path") || sum=''
+		is_executable_by_all "$path" && sum=$(sha256sum < "$path") || sum=''
 		send binary "${sum%% *} $path"
 	done
+}
+
+# is_executable_by_all PATH: the service's user is not its owner.
+is_executable_by_all() {
+	[[ -x $1 && $(stat -L -c %a "$1") == *[57] ]]
 }
 
 # probe_service SERVICE CONFIG_DIR UNIT_FILE OPT_DIR: fills the caller's array `unit` with the unit's properties.
@@ -388,7 +413,8 @@ install_binary() {
 	if ! "$path.new" --version; then
 		rm "$path.new"
 		rmdir --ignore-fail-on-non-empty "${path%/*}"
-		fail 'the binary does not run on this host; use a build for its architecture and glibc version, and check that /opt is not mounted with noexec'
+		fail 'the binary does not run on this host; use a build for its architecture and glibc version,' \
+			'and check that /opt is not mounted with noexec'
 	fi
 	commit_file "$path"
 }

@@ -18,6 +18,9 @@ pub(crate) mod ssh;
 
 use crate::layout::RECORD;
 
+const STDIN_TEST: &str = "check that no login script, ForceCommand or ssh option keeps a command from starting Bash \
+                          or from reading its stdin";
+
 /// Why a call on a host has failed. The message follows the host's name.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum HostError {
@@ -30,19 +33,19 @@ pub(crate) enum HostError {
     )]
     Login { message: String, login: String },
     #[error(
-        "the login as root ran no command, and replied: {output}; if the host refuses root, set user= on its line to an \
-         account with passwordless sudo"
+        "the login as root ran no command, and replied: {output}; if the host refuses root, set user= on its line to \
+         an account with passwordless sudo. Otherwise {STDIN_TEST}"
     )]
     RootRefused { output: String },
     #[error(
         "cannot run commands as root: {output}; give {user} passwordless sudo without requiretty, or set user= on the \
-         host's line to another account"
+         host's line to another account. If sudo works, {STDIN_TEST}"
     )]
     SudoRefused { user: String, output: String },
     #[error("no reply within {0} s")]
     Timeout(u64),
     /// With the last output of `ssh`.
-    #[error("the reply was cut short: {0}")]
+    #[error("the reply was cut short, or mixed with other output: {0}")]
     Truncated(String),
     /// `last_owner` is `None` unless another run has taken the lock since.
     #[error("this run has lost the lock on the host{}", describe_successor(.last_owner))]

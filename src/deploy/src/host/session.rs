@@ -81,8 +81,8 @@ impl Session {
         })
     }
 
-    /// Sends a request, and collects the frames of its reply up to the one named `last`, or up to `exit` if the function
-    /// ends before it.
+    /// Sends a request, and collects the frames of its reply up to the one named `last`, or up to `exit` if the
+    /// function ends before it.
     pub fn exchange(
         &mut self,
         request: Vec<u8>,
@@ -96,6 +96,9 @@ impl Session {
         loop {
             match self.next_event(deadline) {
                 Ok(Event::Stdout(Piece::Frame(frame))) => {
+                    // The output of the login cannot explain an error after this.
+                    self.noise = LastLines::default();
+                    self.stderr = LastLines::default();
                     let is_last = frame.name == last || frame.name == "exit";
                     reply.0.push(frame);
                     if is_last {
@@ -173,8 +176,8 @@ impl Drop for Session {
 
 /// The command for the host's login shell, which starts Bash with the script on stdin.
 ///
-/// It has only single quotes, no backslash and no `!`, so that sh, csh and fish agree on it. `-p` keeps Bash from taking
-/// options and functions from the environment. The comparison fails if a login script has read from stdin.
+/// It has only single quotes, no backslash and no `!`, so that sh, csh and fish agree on it. `-p` keeps Bash from
+/// taking options and functions from the environment. The comparison fails if a login script has read from stdin.
 fn remote_command(label: &str) -> String {
     let read = format!("read -r -N {} script", SCRIPT.len());
     let run = r##"[[ $script == "# shellcheck"* ]] && eval "$script""##;

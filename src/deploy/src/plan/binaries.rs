@@ -5,7 +5,7 @@
 //! The hosts' records do not cover these checksums, so a copy of the directory that lacks one is still current.
 
 use super::cluster::targets_of;
-use super::{Cluster, Host, PlanBuilder, Refusal};
+use super::{Cluster, Host, PlanBuilder, Refusal, data};
 use crate::goal::{Goal, Supplied};
 use crate::layout::{self, PREVIOUS};
 use crate::state::CHECKSUMS_DIR;
@@ -72,10 +72,26 @@ pub(super) fn link_changes(
     Ok(changes)
 }
 
-/// The version with which the host's service would start, if that is missing or damaged.
-pub(super) fn lacking_version(host: Host<'_>) -> Option<&str> {
+/// Whether the host's service has a link to an intact binary.
+pub(super) fn can_start(host: Host<'_>) -> bool {
     host.version()
-        .filter(|&version| !host.versions.contains(version))
+        .is_some_and(|version| host.versions.contains(version))
+}
+
+/// The binary for a host that has lost its own, or never had one: that of a node, preferably an intact one that serves.
+/// The operator's may be unable to share a cluster with them.
+pub(super) fn cluster_version<'a>(cluster: &Cluster<'a>) -> Option<&'a str> {
+    let mut nodes = cluster.active_nodes();
+    // Without the node's data, a host's binary is another node's.
+    nodes.retain(|&host| data::has_slots_data(cluster, host));
+    nodes.sort_by_key(|&host| {
+        (
+            !can_start(host),
+            !cluster.health.is_serving(host),
+            host.process.is_none(),
+        )
+    });
+    nodes.into_iter().find_map(Host::known_version)
 }
 
 /// Reinstalls a node's binary if that is missing or damaged. If there is no trusted copy, a running node only gets a
@@ -85,7 +101,7 @@ pub(super) fn repair(
     plan: &mut PlanBuilder<'_>,
     node: Host<'_>,
 ) -> Result<(), Refusal> {
-    let Some(version) = lacking_version(node) else {
+    let Some(version) = node.known_version() else {
         return Ok(());
     };
     match copy_change(cluster, node, version) {

@@ -117,6 +117,11 @@ impl<'a> Host<'a> {
         self.facts.linked_version(self.target.service().link)
     }
 
+    /// Like [`Self::version`], but if the service's link is gone, the version of its running process.
+    pub fn known_version(self) -> Option<&'a str> {
+        self.version().or(self.facts.running_version())
+    }
+
     /// Whether this node runs on the host. False while the host runs an earlier one.
     pub fn runs(self, node: &Member) -> bool {
         self.process.is_some() && self.live_origin() == Some(node.origin)
@@ -143,7 +148,8 @@ impl<'a> Host<'a> {
         Some(Change::Link { path, to })
     }
 
-    /// The changes that write the `wanted` files that differ, remove the revoked ones, and have systemd read a new unit.
+    /// The changes that write the `wanted` files that differ, remove the revoked ones, and have systemd read a new
+    /// unit.
     pub fn file_changes(self, wanted: &[HostFile]) -> Vec<Change> {
         let mut changes = Vec::new();
         let mut needs_daemon_reload = self.needs_daemon_reload;

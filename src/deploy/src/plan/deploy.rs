@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use super::install::{self, Install, Scope};
 use super::preflight::{edits, endpoints, requirements};
 use super::{
-    Cluster, Host, PlanBuilder, Refusal, binaries, certificates, clients, data, gateways, safety,
-    serial,
+    Cluster, Host, PlanBuilder, Refusal, binaries, certificates, clients, gateways, safety, serial,
 };
 use crate::step::{Edit, Step};
 
@@ -76,7 +75,7 @@ fn install_on_hosts(
     }
     plan.require_fresh_facts();
 
-    let node_version = cluster_version(cluster).unwrap_or(version);
+    let node_version = binaries::cluster_version(cluster).unwrap_or(version);
     install::update(
         cluster,
         plan,
@@ -91,18 +90,6 @@ fn install_on_hosts(
     serial::record::spread_last_serial(cluster, plan);
     plan.gate(cluster.health.are_healthy(&cluster.active_hosts()));
     Ok(())
-}
-
-/// The binary for a node that has none: that of another node, preferably a serving one. The operator's may be unable to
-/// share a cluster with them.
-fn cluster_version<'a>(cluster: &Cluster<'a>) -> Option<&'a str> {
-    let mut nodes = cluster.active_nodes();
-    // Without the node's data, a host's binary is another node's.
-    nodes.retain(|&host| {
-        data::has_slots_data(cluster, host) && binaries::lacking_version(host).is_none()
-    });
-    nodes.sort_by_key(|&host| (!cluster.health.is_serving(host), host.process.is_none()));
-    nodes.into_iter().find_map(Host::version)
 }
 
 /// Says where the clients' files are, and which other commands are due. `version` is the operator's binary.

@@ -198,6 +198,8 @@ fn changes(
     let mut changes = Vec::new();
     // Only `make upgrade` changes a node's binary. Without the node's data, the host's binary is another node's.
     if is_new || host.version().is_none() {
+        let running = host.running_version().filter(|_| !is_new);
+        let version = running.unwrap_or(version);
         changes.extend(binaries::link_changes(
             cluster,
             host,

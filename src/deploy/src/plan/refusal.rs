@@ -89,6 +89,10 @@ pub(crate) enum Refusal {
     )]
     NoPreviousVersion,
     #[error(
+        "no node has a binary, or shows which one it had; install one with make upgrade BINARY=PATH"
+    )]
+    NoVersionLeft,
+    #[error(
         "BINARY is {named}, but the previous binary is {previous}; name that one, or install another with make upgrade"
     )]
     NotThePreviousBinary { named: String, previous: String },
@@ -106,8 +110,8 @@ pub(crate) enum Refusal {
     )]
     NoHolder { version: String },
     #[error(
-        "{0}\ninstall a release that reads this data: upgrade to each release in turn, and do not go back past a change \
-         of format. Otherwise only a new cluster can run this binary; see \
+        "{0}\ninstall a release that reads this data: upgrade to each release in turn, and do not go back past a \
+         change of format. Otherwise only a new cluster can run this binary; see \
          docs/guide/maintenance.md#move-to-a-new-cluster"
     )]
     CannotReadData(Lines<DataMismatch>),

@@ -4,6 +4,8 @@
 //! Gateways follow the nodes, but precede them in a rollback, and while they
 //! [switch to their own credential](super::gateways::switch).
 
+use std::collections::BTreeSet;
+
 use super::install::Install;
 use super::preflight::{compatibility, requirements};
 use super::serial::{Freshness, old_copy};
@@ -100,11 +102,16 @@ fn choose_versions<'a>(cluster: &Cluster<'a>) -> Result<Versions<'a>, Refusal> {
                 cluster
                     .active_hosts()
                     .iter()
-                    .all(|host| host.version() != Some(named))
+                    .all(|host| host.known_version() != Some(named))
             };
             if let Some(named) = named.filter(is_unused) {
-                let running = nodes[0].version().unwrap_or("another").to_owned();
+                let running = binaries::cluster_version(cluster)
+                    .unwrap_or("another")
+                    .to_owned();
                 return Err(Refusal::NotTheRunningBinary { named, running });
+            }
+            if binaries::cluster_version(cluster).is_none() {
+                return Err(Refusal::NoVersionLeft);
             }
             Ok(Versions::default())
         }
@@ -113,12 +120,21 @@ fn choose_versions<'a>(cluster: &Cluster<'a>) -> Result<Versions<'a>, Refusal> {
 
 /// The last version other than `new` that all nodes ran, so that a rollback never returns to a partial upgrade.
 fn fallback<'a>(nodes: &[Host<'a>], new: &str) -> Option<&'a str> {
-    let first = nodes.first()?.version();
-    let do_all_have_it = nodes.iter().all(|node| node.version() == first);
-    match first {
-        Some(common) if do_all_have_it && common != new => Some(common),
+    let versions = BTreeSet::from_iter(nodes.iter().filter_map(|node| node.known_version()));
+    match Vec::from_iter(versions)[..] {
+        [common] if common != new => Some(common),
         _ => binaries::previous_version(nodes),
     }
+}
+
+/// The version with which the host restarts: the run's new one, or else its own, or else that of the cluster.
+fn version_for<'a>(
+    cluster: &Cluster<'a>,
+    host: Host<'a>,
+    versions: Versions<'a>,
+) -> Option<&'a str> {
+    let own_or_new = versions.new.or(host.known_version());
+    own_or_new.or_else(|| binaries::cluster_version(cluster))
 }
 
 /// Gives each host the binary with which it will restart, unless it has that intact.
@@ -128,7 +144,7 @@ fn copy_binaries(
     versions: Versions<'_>,
 ) -> Result<(), Refusal> {
     for host in cluster.active_hosts() {
-        if let Some(version) = versions.new.or(host.version())
+        if let Some(version) = version_for(cluster, host, versions)
             && let Some(copy) = binaries::copy_change(cluster, host, version)?
         {
             // A gateway's host may just have got the binary for its node.
@@ -161,7 +177,7 @@ fn gateways_go_first(cluster: &Cluster<'_>) -> bool {
 }
 
 /// Those of the `hosts` that have yet to restart. In an upgrade or a rollback, one that runs the new version need not.
-fn due<'a>(cluster: &Cluster<'_>, hosts: Vec<Host<'a>>, versions: Versions<'a>) -> Vec<Due<'a>> {
+fn due<'a>(cluster: &Cluster<'a>, hosts: Vec<Host<'a>>, versions: Versions<'a>) -> Vec<Due<'a>> {
     let mut due = Vec::new();
     for host in hosts {
         let runs_new_version = versions.new.is_some()
@@ -172,7 +188,7 @@ fn due<'a>(cluster: &Cluster<'_>, hosts: Vec<Host<'a>>, versions: Versions<'a>) 
         {
             continue;
         }
-        if let Some(version) = versions.new.or(host.version()) {
+        if let Some(version) = version_for(cluster, host, versions) {
             due.push(Due { host, version });
         }
     }
@@ -218,7 +234,8 @@ fn restart_nodes(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Ve
     safety::reach_leader(cluster, plan);
     for Due { host, version } in nodes {
         let was_down = health.is_down(host);
-        // The nodes that are down at the start restart without waiting, because they may need each other for a majority.
+        // The nodes that are down at the start restart without waiting, because they may need each other for a
+        // majority.
         let is_recovering_majority = was_down && !has_stopped_live_service;
         if !is_recovering_majority {
             await_restarted_nodes(cluster, plan);
@@ -259,8 +276,8 @@ fn link_fallback(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>, versions: Ve
     plan.require_fresh_facts();
 }
 
-/// The command with which the leader gives up its leadership. A drain lets it choose its successor, so if the run cannot
-/// query every node, it names one that it can.
+/// The command with which the leader gives up its leadership. A drain lets it choose its successor, so if the run
+/// cannot query every node, it names one that it can.
 fn leadership_transfer(cluster: &Cluster<'_>, leader: Host<'_>) -> Admin {
     if cluster.progress.unreachable.is_empty() && !old_copy::has_old_inventory(cluster) {
         return Admin::Drain;

@@ -108,11 +108,11 @@ fn must_install(cluster: &Cluster<'_>, target: Target) -> bool {
     }
 }
 
-/// Whether the host has something to restart: this cluster's gateway or its slot's node, and a link to a binary.
-fn is_installed(cluster: &Cluster<'_>, host: Host<'_>) -> bool {
+/// Whether the host has something to restart: this cluster's gateway or its slot's node, with its unit.
+pub(super) fn is_installed(cluster: &Cluster<'_>, host: Host<'_>) -> bool {
     let is_own =
         gateways::is_own(cluster.state, host) == Some(true) || data::has_slots_data(cluster, host);
-    is_own && host.version().is_some()
+    is_own && host.files.contains_key(&host.target.service().unit_path())
 }
 
 /// Two majorities share a host, whose lock and serial then keep two operators apart.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ticketing_node::admin::health::Kind;
 
 use super::health::Status;
-use super::{Cluster, Host, PlanBuilder, binaries, data, require_none, serial};
+use super::{Cluster, Host, PlanBuilder, binaries, data, require_none, serial, skip};
 use crate::facts::Role;
 use crate::goal::Target;
 use crate::step::Check;
@@ -32,9 +32,10 @@ pub(super) fn plan(cluster: &Cluster<'_>, plan: &mut PlanBuilder<'_>) {
         }));
     }
     for host in cluster.active_hosts() {
-        if let Some(version) = binaries::lacking_version(host) {
+        if skip::is_installed(cluster, host) && !binaries::can_start(host) {
             problems.push(format!(
-                "{host} would not start again, because its binary {version} is missing or damaged; run make deploy"
+                "{host} would not start again, because its binary is missing or damaged; run make deploy or make \
+                 rolling-restart"
             ));
         }
     }

@@ -184,7 +184,7 @@ fn a_missing_or_damaged_binary_is_reinstalled() {
             }
             assert_contains(
                 &model.fail(Status),
-                "its binary v2 is missing or damaged; run make deploy",
+                "its binary is missing or damaged; run make deploy",
             );
             model.succeed(command);
             assert_eq!(model.output.matches("copy the binary v2").count(), 1);
@@ -220,4 +220,41 @@ fn a_binary_that_cannot_be_reinstalled_stops_a_restart_but_no_revocation() {
     model.binary = Some("v2");
     model.succeed(Restart);
     model.succeed(Status);
+}
+
+#[test]
+fn a_host_that_has_lost_its_links_too_gets_the_binary_that_it_ran() {
+    let lose_all = |model: &mut Model, name: &str| {
+        model.host(name).links.clear();
+        model.host(name).versions.clear();
+    };
+    let upgraded = Model::upgraded(&format!("{THREE}{GATEWAYS}"));
+    for (command, version) in [
+        (Deploy, "v2"),
+        (Restart, "v2"),
+        (Upgrade("v3"), "v3"),
+        (Rollback, "v1"),
+    ] {
+        for (name, is_stopped) in [("a", false), ("b", true), ("g", false)] {
+            let mut model = upgraded.clone();
+            lose_all(&mut model, name);
+            if is_stopped {
+                model.stop(name);
+            }
+            assert_contains(&model.fail(Status), "would not start again");
+            model.succeed(command);
+            assert_eq!(model.versions(Service::NODE.link), [version; 3].join(" "));
+            assert!(version != "v3" || model.versions(PREVIOUS) == "v2 v2 v2");
+            model.succeed(Status);
+        }
+    }
+
+    let mut model = Model::upgraded(THREE);
+    for name in ["a", "b", "c"] {
+        lose_all(&mut model, name);
+    }
+    model.assert_refuses(Deploy, REQUEST);
+    model.binary = Some("v2");
+    model.succeed(Deploy);
+    assert_eq!(model.versions(Service::NODE.link), "v2 v2 v2");
 }

@@ -1,4 +1,5 @@
-//! Runs the real `host.sh` on this machine, behind a stand-in for `ssh`. The suite `deploy-environments` runs it on real hosts.
+//! Runs the real `host.sh` on this machine, behind a stand-in for `ssh`. The suite `deploy-environments` runs it on
+//! real hosts.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -66,6 +67,14 @@ impl TestHost {
         let uid = rustix::process::getuid().as_raw();
         let call = Call::new("install_file").arg(self.path(name));
         call.arg(uid).arg("600").upload(bytes)
+    }
+}
+
+/// Waits until the script has created this file, but not for ever.
+fn await_file(path: &str) {
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while !fs::exists(path).unwrap() && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(10));
     }
 }
 
@@ -296,10 +305,7 @@ fn the_next_run_waits_for_the_last_step_of_an_interrupted_one() {
     let step = Call::new("send_output").args(["output", "sh", "-c", step, &host.path("")]);
     thread::scope(|scope| {
         scope.spawn(|| stepper.run(&step).unwrap());
-        let deadline = Instant::now() + Duration::from_secs(20);
-        while !fs::exists(host.path("began")).unwrap() && Instant::now() < deadline {
-            thread::sleep(Duration::from_millis(10));
-        }
+        await_file(&host.path("began"));
         drop(holder);
         let outcome = host.connect().lock("bob", Duration::ZERO);
         host.write("end", "");
@@ -309,6 +315,32 @@ fn the_next_run_waits_for_the_last_step_of_an_interrupted_one() {
         host.connect().lock("bob", Duration::from_secs(5)),
         Ok(LockOutcome::Taken)
     );
+}
+
+#[test]
+fn a_stalled_upload_neither_holds_up_the_next_run_nor_takes_effect() {
+    let host = TestHost::new();
+    let mut holder = host.connect();
+    assert_eq!(holder.lock("ana", Duration::ZERO), Ok(LockOutcome::Taken));
+    let mut uploader = host.connect();
+    assert_eq!(uploader.lock("ana", Duration::ZERO), Ok(LockOutcome::Taken));
+    // The call announces one byte, but only the next heartbeat brings one.
+    let uid = rustix::process::getuid().as_raw();
+    let upload = Call::new("install_file").arg(host.path("file")).arg(uid);
+    let upload = upload.args(["600", "1", &sha256(&[0])]);
+    thread::scope(|scope| {
+        let stalled = scope.spawn(|| uploader.run(&upload));
+        await_file(&host.path("file.new"));
+        drop(holder);
+        let mut next = host.connect();
+        assert_eq!(
+            next.lock("bob", Duration::from_secs(20)),
+            Ok(LockOutcome::Taken)
+        );
+        let error = stalled.join().unwrap().unwrap_err();
+        assert!(matches!(error, HostError::LockLost { .. }), "{error}");
+    });
+    assert!(!fs::exists(host.path("file")).unwrap());
 }
 
 #[test]
@@ -351,7 +383,7 @@ fn the_node_probe_finds_files_links_data_and_damaged_binaries() {
     for (version, contents, mode) in [
         (&intact, "binary", 0o755),
         (&changed, "bin", 0o755),
-        (&not_executable, "binary", 0o644),
+        (&not_executable, "binary", 0o744),
     ] {
         let name = format!("opt/versions/{version}/ticketing");
         host.write(&name, contents);

@@ -2,7 +2,7 @@
 
 use super::assert_contains;
 use super::model::Command::{Deploy, Replace, Restart, Restore, Rollback, Status, Upgrade};
-use super::model::{Fault, GATEWAYS, Model, THREE};
+use super::model::{BROKEN, Fault, GATEWAYS, Model, THREE};
 use super::rules::CHANGES;
 use crate::goal::Target;
 use crate::layout::Service;
@@ -103,7 +103,10 @@ fn an_old_inventory_is_told_where_a_slot_has_moved() {
                 &output,
                 "a later deployment has moved this slot to d; update its line",
             );
-            assert!(!output.contains("replace-node SLOT"), "{output}");
+            assert!(
+                !output.contains("replace-node SLOT") && !output.contains("run make deploy"),
+                "{output}"
+            );
         }
         assert_eq!(model.versions(Service::NODE.link), "v1 v2 v1");
         model.edit_inventory("node b", "node d");
@@ -198,4 +201,13 @@ fn a_run_that_loses_its_lock_is_not_told_to_rerun() {
             assert!(!output.contains("rerun"), "{output}");
         }
     }
+}
+
+#[test]
+fn nor_is_one_that_loses_it_during_a_wait_that_then_times_out() {
+    let mut model = Model::deployed(THREE);
+    model.faults = vec![Fault::LockLostAtEnd];
+    let output = model.fail(Upgrade(BROKEN));
+    assert_contains(&output, "this run has lost the lock");
+    assert!(!output.contains("rerun"), "{output}");
 }

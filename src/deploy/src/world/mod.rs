@@ -156,6 +156,16 @@ impl World for RealWorld<'_> {
         Ok(())
     }
 
+    /// Every call checks the lock, so this makes one that does nothing else on each host that has granted it.
+    fn verify_lock(&mut self) -> Result<(), StepError> {
+        let mut locked = self.goal.targets();
+        locked.retain(|target| self.remotes[target].is_ok());
+        for (_, result) in in_parallel(&locked, |target| self.call(target, &Call::new("true"))) {
+            result?;
+        }
+        Ok(())
+    }
+
     /// Queries the processes in a round of their own, so that a slow probe makes no response stale.
     fn observe(&mut self, targets: &[Target]) -> Hosts {
         let probed = in_parallel(targets, |target| {

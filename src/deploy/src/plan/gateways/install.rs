@@ -37,7 +37,9 @@ pub(in crate::plan) fn update(
 ) -> Result<(), Refusal> {
     for host in restart::in_order(cluster) {
         // Without a config, any binary is left from another gateway.
-        let installed_version = host.version().filter(|_| host.client_config.is_some());
+        let installed_version = host
+            .known_version()
+            .filter(|_| host.client_config.is_some());
         update_one(cluster, plan, host, installed_version.unwrap_or(version))?;
     }
     restart::await_restarted(cluster, plan);

@@ -32,8 +32,8 @@ pub(crate) enum ProtocolMismatch {
     )]
     UnknownBinary { new: String, node: String },
     #[error(
-        "cannot tell whether {new} can share a cluster with {old}, because {silent} does not report its formats; it may \
-         be older than release 0.1.0"
+        "cannot tell whether {new} can share a cluster with {old}, because {silent} does not report its formats; it \
+         may be older than release 0.1.0"
     )]
     UnknownFormats {
         new: String,

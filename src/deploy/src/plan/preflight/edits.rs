@@ -19,7 +19,8 @@ pub(crate) enum UnsafeEdit {
         dir: String,
     },
     #[error(
-        "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/reference/deployment.md#tls"
+        "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in \
+         docs/reference/deployment.md#tls"
     )]
     NoCa,
     #[error(

@@ -61,8 +61,8 @@ pub(crate) enum Unmet {
     #[error("{path} would hide the deployed binary; remove it, and any other file of the archive")]
     OtherCommand { path: String },
     #[error(
-        "the host has a node of cluster {id}, but there is no state directory {}; get its current copy, or name it in a \
-         state line of the inventory. Only to give up that cluster, {SET_ASIDE}",
+        "the host has a node of cluster {id}, but there is no state directory {}; get its current copy, or name it in \
+         a state line of the inventory. Only to give up that cluster, {SET_ASIDE}",
         dir.display()
     )]
     NoStateDir { id: ClusterId, dir: PathBuf },

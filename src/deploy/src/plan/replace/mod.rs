@@ -1,7 +1,7 @@
 //! `make replace-node`: gives a slot to a new node, on the same or another host, without an outage.
 //!
-//! The new node is created in the state directory, installed and started. It joins as a learner, and takes the slot once
-//! it has caught up. The file `slot-K.next` lets an interrupted run resume with the same node.
+//! The new node is created in the state directory, installed and started. It joins as a learner, and takes the slot
+//! once it has caught up. The file `slot-K.next` lets an interrupted run resume with the same node.
 
 mod finish;
 mod membership;

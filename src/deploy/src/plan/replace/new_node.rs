@@ -100,8 +100,8 @@ fn create(state: &State, plan: &mut PlanBuilder<'_>, slot: usize, template_node:
     });
 }
 
-/// Gives the new node the tokens of `template_node`, which may have changed since an earlier run created it, and issues any
-/// certificate that it or another node needs.
+/// Gives the new node the tokens of `template_node`, which may have changed since an earlier run created it, and issues
+/// any certificate that it or another node needs.
 pub(super) fn update_secrets(
     cluster: &Cluster<'_>,
     plan: &mut PlanBuilder<'_>,

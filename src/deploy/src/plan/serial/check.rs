@@ -34,12 +34,13 @@ struct Finding {
 #[derive(Debug, thiserror::Error)]
 enum Remedy {
     #[error(
-        "Get the copy that was deployed by {id}, and make your changes there. Only if that is lost, restore this one with {restore}"
+        "Get the copy that was deployed by {id}, and make your changes there. Only if that is lost, restore this one \
+         with {restore}"
     )]
     GetOtherCopy { id: String, restore: String },
     #[error(
-        "No copy is current, because the one that was deployed by {id} lacks a deployment of this one. Agree on the copy \
-         to keep, and repeat the other's changes in it. To keep this one, then run {restore}"
+        "No copy is current, because the one that was deployed by {id} lacks a deployment of this one. Agree on the \
+         copy to keep, and repeat the other's changes in it. To keep this one, then run {restore}"
     )]
     ChooseCopy { id: String, restore: String },
 }
@@ -174,7 +175,8 @@ fn remedy(cluster: &Cluster<'_>, missed: &Record) -> Remedy {
     }
 }
 
-/// The changes that this state directory would make on the gateways, and on the nodes that have the `missed` deployment.
+/// The changes that this state directory would make on the gateways, and on the nodes that have the `missed`
+/// deployment.
 fn consequences(cluster: &Cluster<'_>, missed: &Record) -> Indented {
     let mut hosts = cluster.active_hosts();
     hosts.retain(|host| {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use super::{Freshness, records};
+use super::{Freshness, old_copy, records};
 use crate::bug;
 use crate::error::Lines;
 use crate::facts::{Facts, Token};
@@ -79,6 +79,11 @@ pub(super) fn note_new_revocations(cluster: &Cluster<'_>, plan: &mut PlanBuilder
 pub(in crate::plan) fn outdated_hosts(cluster: &Cluster<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for host in cluster.active_hosts() {
+        // The status reports a replaced node as such.
+        if !host.target.is_gateway() && old_copy::unlisted_successor(cluster, host.index).is_some()
+        {
+            continue;
+        }
         if host.target.is_gateway()
             && let Some(reason) = gateways::revocation(cluster, host.gateway_line())
         {

@@ -49,7 +49,7 @@ pub enum Command {
     Replace(&'static str, &'static str),
 }
 
-/// Each starts with the number of a step or an observation. Those are counted from 0 in each run.
+/// A number is that of a step or an observation. Those are counted from 0 in each run.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Fault {
     /// The operator is killed during this step, which has this much of its effect.
@@ -66,6 +66,8 @@ pub enum Fault {
     Revocation(usize, &'static str),
     /// From this step on, a colleague has the hosts' locks.
     LockLost(usize),
+    /// The run loses the locks after its last observation.
+    LockLostAtEnd,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]

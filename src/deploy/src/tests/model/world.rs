@@ -86,6 +86,16 @@ impl World for ModelWorld<'_> {
         Ok(())
     }
 
+    fn verify_lock(&mut self) -> Result<(), StepError> {
+        match self.lost_lock() {
+            Some(error) => Err(step_error(error)),
+            None if self.model.faults.contains(&Fault::LockLostAtEnd) => {
+                Err(step_error(HostError::LockLost { last_owner: None }))
+            }
+            None => Ok(()),
+        }
+    }
+
     /// First lets the faults happen that are due before this observation.
     fn observe(&mut self, targets: &[Target]) -> Hosts {
         let lost_lock = self.lost_lock();
