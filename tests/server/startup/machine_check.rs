@@ -159,7 +159,7 @@ fn a_deployment_refuses_a_variable_that_it_would_ignore() {
         (":", "deploy DRYRUN=1", "DRYRUN"),
         (":", "upgrade RESTORE=1", "RESTORE"),
         (":", "rolling-restart SLOT=1", "SLOT"),
-        (":", "rolling-restart BINARY=old.deb", "BINARY"),
+        (":", "rolling-restart RESTORE=1", "RESTORE"),
         (":", "cluster-down", "INVENTORY"),
         ("export DRY_RUN=1", "cluster-down", "DRY_RUN"),
     ] {
