@@ -94,7 +94,8 @@ crowd='curl -sf --retry 9 --retry-all-errors 127.0.0.1:8226/readyz; ticketing ro
 host "$(rooms_guide 'by a rehearsal' 1); $crowd"
 # A gateway that finds the room deleted asks for it again only a second later.
 host "$(rooms_guide 'by a rehearsal' 3); curl -sSfk --retry 9 https://shop.example.com/"
-expect_exit 1 host "$crowd"
+# A quiet room holds one network's requests for up to 7 s, so only a lower rate refuses them.
+expect_exit 1 host "${crowd/50\/s/5\/s}"
 expect_output '--exempt-network'
 
 begin_case 'an upgrade that finds an invalid config fails, and leaves the node running'
